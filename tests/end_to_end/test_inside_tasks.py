@@ -96,14 +96,18 @@ def test_what_does_not_run_is_said(fofoca: CommandLine, task: int) -> None:
     assert "expected a job's ID" in fofoca("exec", "../x", "--", "true").err
 
 
+@pytest.mark.usefixtures("task")
 def test_a_job_can_be_run_as_if_it_were_here(fofoca: CommandLine) -> None:
     small = ("--image", "busybox", "--cpu", "100m", "--memory", "32M")
     ran = fofoca("run", *small, "--", "sh", "-c", "echo out; echo err >&2; exit 7")
     assert (ran.code, ran.out) == (7, "out\n")
-    assert ran.err.startswith("err\n")
-    assert "exit code 7" in ran.err
+    *waiting, own, end = ran.err.splitlines()
+    assert all(line.startswith("fofoca: job") for line in waiting), "a slow start is told"
+    assert own == "err"
+    assert "exit code 7" in end
 
 
+@pytest.mark.usefixtures("task")
 def test_ending_a_run_cancels_its_job(fofoca: CommandLine) -> None:
     """By SIGTERM: where tests run in the background, SIGINT is ignored by all of them."""
     words = [FOFOCA, "run", "--image", "busybox", "--cpu", "100m", "--memory", "32M", "--name", "endless"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import signal
 import time
 from collections.abc import Iterator
@@ -23,6 +24,8 @@ BOMBS = {
 GREEDY = ("--memory", "32M", "--limit-memory", "4G", "--shm-size", "4G", "--cpu", "0.2", "--attempts", "1")
 FILES = "dd if=/dev/zero of=/x bs=1M count=30 2>/dev/null"
 """The kernel keeps what it can of them, up to the task's limit."""
+SHORT_ONES = f"0-4%{math.ceil(5 / PATIENCE)}"
+"""A slow machine sets fewer up at once: a node's limit for each set-up does not grow with the tests' patience."""
 QUIET = "dd if=/dev/zero of=/dev/shm/x bs=1M count=24; while :; do echo well; usleep 200000; done"
 
 
@@ -38,6 +41,14 @@ def lab(fofoca: CommandLine) -> Iterator[None]:
     fofoca("lab", "down")
 
 
+@pytest.fixture(autouse=True)
+def empty_node(fofoca: CommandLine) -> Iterator[None]:
+    """Each test fills the node, so what a failed one leaves would keep the next from starting."""
+    yield
+    if left := [job["id"] for job in fofoca.ok("jobs", "--json").json if job["state"] in ("pending", "running")]:
+        fofoca.ok("cancel", *left)
+
+
 def test_who_keeps_to_his_request_survives_bombs_of_every_shape_at_the_same_time(fofoca: CommandLine) -> None:
     quiet = [
         fofoca.submit("--image", "busybox", "--memory", "64M", "--cpu", "0.1", "--", "sh", "-c", QUIET)
@@ -50,7 +61,7 @@ def test_who_keeps_to_his_request_survives_bombs_of_every_shape_at_the_same_time
     }
     short = [
         fofoca.submit(
-            "--image", "busybox", "--memory", "16M", "--cpu", "10m", "--attempts", "1", "--array", "0-4", "--",
+            "--image", "busybox", "--memory", "16M", "--cpu", "10m", "--attempts", "1", "--array", SHORT_ONES, "--",
             "sh", "-c", FILES,
         )
         for _ in range(5)
@@ -68,7 +79,6 @@ def test_who_keeps_to_his_request_survives_bombs_of_every_shape_at_the_same_time
     for id_ in quiet:
         (task,) = fofoca.ok("job", id_, "--json").json["tasks"]
         assert (task["state"], task["attempt"]) == ("running", 1)
-        fofoca.ok("cancel", id_)
 
 
 def agent_of(fofoca: CommandLine) -> psutil.Process:
@@ -82,7 +92,8 @@ def agent_of(fofoca: CommandLine) -> psutil.Process:
 def test_the_kernel_alone_ends_the_bombs_and_nobody_who_keeps_to_his_request(fofoca: CommandLine, away: str) -> None:
     """The largest process by far is one that keeps to it; another could have more, but has not."""
     homes = Path(f"/var/lib/fofoca-lab-{fofoca.lab}/homes/{away}")
-    homes.mkdir(parents=True)
+    homes.mkdir(parents=True, exist_ok=True)
+    (homes / "go").unlink(missing_ok=True)
     homes.chmod(0o777)
     go = ("--volume", f"homes/{away}:/w")
     few = ("--image", "busybox", "--cpu", "20m")
@@ -118,4 +129,3 @@ def test_the_kernel_alone_ends_the_bombs_and_nobody_who_keeps_to_his_request(fof
         assert fofoca.task(id_)["reason"].startswith("out of memory"), fofoca.task(id_)["reason"]
     for whose, id_ in quiet.items():
         assert (fofoca.task(id_)["state"], fofoca.task(id_)["attempt"]) == ("running", 1), (whose, fofoca.task(id_))
-        fofoca.ok("cancel", id_)
