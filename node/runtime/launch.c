@@ -204,7 +204,7 @@ static int with_writer(char **arguments) {
 
 static struct { int words, variables, size; } asked;        /* what follows: so many texts, each ended by NUL */
 static char texts[TEXTS_MAX], *found[WORDS_MAX + 2], folder_of_all[PATH_MAX];
-static struct { uid_t uid; const char *file; int removed; } kept;   /* for a user of the host, who is not root here */
+static struct { uid_t uid; const char *file; int orders, removed; } kept;   /* for a user of the host, who is not root here */
 
 static int listen_at(const char *path, char **command) {
     int fd = open_socket(path, bind);
@@ -266,12 +266,10 @@ static int is_as_new(char **folders) {             /* nothing is left of who was
 
 static int act_as(uid_t uid) { return !kept.uid || setresuid(-1, uid, -1) == 0; }   /* root here may not touch what is his */
 
-static int is_written(int from, const char *path) {         /* what `run` reads, also for who enters later */
-    unlink(path);
-    int to = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0400), count = 1;
-    while (to >= 0 && (count = sendfile(to, from, NULL, FILE_BYTES_MAX)) > 0) {}
-    if (to >= 0) close(to);
-    return to >= 0 && count == 0;
+static int is_written(int from) {                  /* what `run` reads, also for who enters later; over that of the one before */
+    int size = 0, count = lseek(kept.orders, 0, SEEK_SET) == 0;
+    while (count > 0 && (count = sendfile(kept.orders, from, NULL, FILE_BYTES_MAX)) > 0) size += count;
+    return size > 0 && count == 0 && ftruncate(kept.orders, size) == 0;
 }
 
 static void execute_asked(int *files) {
@@ -297,11 +295,11 @@ static int is_served(int link, int children, char **folders) {    /* whether the
     struct signalfd_siginfo info;
     struct pollfd fds[] = {{children, POLLIN, 0}, {link, POLLIN, 0}};
     int files[FILES_MAX] = {-1, -1, -1, -1}, status = 0, code, next;
-    receive(link, files, 0);
+    receive(link, files, FILES_MAX, 0);
     if (files[ERRORS] < 0 || recv(link, &asked, sizeof asked, MSG_WAITALL) != sizeof asked) return 0;
     if (asked.size <= 0 || asked.size > TEXTS_MAX || asked.words <= 0 || asked.words + asked.variables > WORDS_MAX) return 0;
     if (recv(link, texts, asked.size, MSG_WAITALL) != asked.size || texts[asked.size - 1]) return 0;
-    if (kept.uid && !is_written(files[SESSION], kept.file)) return 0;
+    if (kept.uid && !is_written(files[SESSION])) return 0;
     pid_t child = fork();
     if (child == 0) execute_asked(files);
     for (int i = 0; i < FILES_MAX; i++) if (files[i] >= 0) close(files[i]);
@@ -325,6 +323,7 @@ static int keep(char **arguments) {
     int children = signalfd(-1, &ended, SFD_CLOEXEC | SFD_NONBLOCK), going = children >= 0;
     fcntl(SOCKET_FD, F_SETFD, FD_CLOEXEC);
     kept.uid = strtoul(arguments[0], NULL, 10), kept.file = arguments[1];
+    if (kept.uid) unlink(kept.file), kept.orders = open(kept.file, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0400);
     if (!getcwd(folder_of_all, sizeof folder_of_all)) return NOT_EXECUTED;
     while (going && poll(&next, 1, UNUSED_MS) > 0) {       /* an agent that is away ends nothing that is of no use */
         int link = accept4(SOCKET_FD, NULL, NULL, SOCK_CLOEXEC);

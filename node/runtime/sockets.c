@@ -3,6 +3,7 @@
 enum { NOBODY_NEXT = 0x100 };                      /* with an exit code: the container that it ran in takes no other */
 enum { OUTPUT, ERRORS, SESSION, OPENED, FILES_MAX };        /* what comes with a command: where it writes; what `run` reads, and
                                                     * where it hands over what it opened, as far as there are such */
+enum { HANDED_MAX = 5 };                           /* at once: a writer's link, and both streams before and behind it */
 
 static int open_socket(const char *path, int (*use)(int, const struct sockaddr *, socklen_t)) {
     struct sockaddr_un address = {.sun_family = AF_UNIX};
@@ -12,7 +13,7 @@ static int open_socket(const char *path, int (*use)(int, const struct sockaddr *
 }
 
 static int hand_over(int link, int count, int *files) {     /* whether somebody has them now */
-    char byte = count, control[CMSG_SPACE(FILES_MAX * sizeof(int))] = {0};
+    char byte = count, control[CMSG_SPACE(HANDED_MAX * sizeof(int))] = {0};
     struct iovec data = {&byte, 1};
     struct msghdr message = {.msg_iov = &data, .msg_iovlen = 1, .msg_control = control, .msg_controllen = CMSG_SPACE(count * sizeof(int))};
     struct cmsghdr *header = CMSG_FIRSTHDR(&message);

@@ -58,25 +58,42 @@ static int killed_all(void) {                      /* and the container with it,
     return !strncmp(text, "exit_code 137\n", 14) && strstr(text, "\nerror \n");
 }
 
-static void write_as_owner(int link, int *from, int *back) {       /* with no other file of ours: it outlives us */
-    int *needed[] = {&link, from, from + 1, back, back + 1};
+static int writer = -1;                            /* the socket of the one that serves all tasks of a worker in turn */
+
+static void write_as_owner(int tasks) {            /* with no other file of ours: it outlives us */
     sigset_t none;
-    for (int i = 0; i < 5; i++) *needed[i] = fcntl(*needed[i], F_DUPFD, WRITER_FDS);
-    syscall(SYS_close_range, 0, WRITER_FDS - 1, 0);
+    dup2(tasks, 0), syscall(SYS_close_range, 1, ~0U, 0);
     sigemptyset(&none), sigprocmask(SIG_SETMASK, &none, NULL), setsid();
-    if (chdir("/") == 0 && has_become(orders.owner, orders.groups[0], orders.groups, orders.group_count)) write_files(link, from, back);
-    _exit(0);
+    if (chdir("/") < 0 || !has_become(orders.owner, orders.groups[0], orders.groups, orders.group_count)) _exit(1);
+    for (;;) {
+        int ends[HANDED_MAX] = {-1, -1, -1, -1, -1};
+        while (receive(0, ends, HANDED_MAX, 0)) {}
+        if (ends[HANDED_MAX - 1] < 0) _exit(0);
+        write_files(ends[0], ends + 1, ends + 3);
+    }
+}
+
+static void leave_writer(void) {                   /* it ends when it has written all that it got */
+    if (writer >= 0) close(writer), writer = -1;
+}
+
+static int is_taken(int *ends) {                   /* by the writer, or by a new one: its user may have killed it */
+    int pair[2];
+    if (writer >= 0 && hand_over(writer, HANDED_MAX, ends)) return 1;
+    leave_writer();
+    if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, pair) < 0) return 0;
+    if (fork() == 0) write_as_owner(pair[0]);
+    close(pair[0]), writer = pair[1];
+    return hand_over(writer, HANDED_MAX, ends);
 }
 
 static int has_writer(int *files) {                /* between its output and us, as `launch write` is before LXC's program */
     int out[2], err[2], link[2];
     if (pipe2(out, O_CLOEXEC) < 0 || pipe2(err, O_CLOEXEC) < 0 || socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, link) < 0) return 0;
-    pid_t writer = fork();
-    if (writer == 0) write_as_owner(link[0], (int[]){out[0], err[0]}, files);
-    int own[] = {out[0], err[0], link[0], files[OUTPUT], files[ERRORS]};
-    for (int i = 0; i < 5; i++) close(own[i]);
+    int ends[HANDED_MAX] = {link[0], out[0], err[0], files[OUTPUT], files[ERRORS]}, taken = is_taken(ends);
+    for (int i = 0; i < HANDED_MAX; i++) close(ends[i]);
     files[OUTPUT] = out[1], files[ERRORS] = err[1], files[OPENED] = link[1];
-    return writer > 0 && fchown(out[1], orders.owner, -1) == 0 && fchown(err[1], orders.owner, -1) == 0;   /* lets it reopen /dev/stdout */
+    return taken && fchown(out[1], orders.owner, -1) == 0 && fchown(err[1], orders.owner, -1) == 0;   /* lets it reopen /dev/stdout */
 }
 
 static int session_with(const char *more, int size) {      /* what `run` reads, and what a task has of its own behind it */

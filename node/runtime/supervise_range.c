@@ -63,6 +63,7 @@ static void work(void) {
         if (self.error[0] && self.child > 0) kill_all();
         if (self.child > 0 || self.phase == RUNNING) supervise();
         if (!finish() || self.error[0] || self.is_last) break;
+        if (self.out.pipe >= 0 || self.err.pipe >= 0) leave_writer();      /* it hangs at this task's file */
         int own[] = {self.out.pipe, self.out.file, self.out.times, self.err.pipe, self.err.file, self.err.times};
         for (size_t i = 0; i < sizeof own / sizeof *own; i++) if (own[i] >= 0) close(own[i]);
         if (range.at_work && range.has_directory && fchdir(range.top) < 0) break;

@@ -23,10 +23,10 @@ static void put(int fd, const char *data, ssize_t count) {   /* -1 and errno: re
     errno = 0;
 }
 
-static int receive(int link, int *files, int flags) {       /* whether there is still something to wait for */
-    char byte = 0, control[CMSG_SPACE(FILES_MAX * sizeof(int))];
+static int receive(int link, int *files, int room, int flags) {    /* whether there is still something to wait for */
+    char byte = 0, control[CMSG_SPACE(HANDED_MAX * sizeof(int))];
     struct iovec data = {&byte, 1};
-    struct msghdr message = {.msg_iov = &data, .msg_iovlen = 1, .msg_control = control, .msg_controllen = sizeof control};
+    struct msghdr message = {.msg_iov = &data, .msg_iovlen = 1, .msg_control = control, .msg_controllen = CMSG_LEN(room * sizeof(int))};
     ssize_t count = recvmsg(link, &message, MSG_CMSG_CLOEXEC | flags);
     if (count < 0 && (errno == EAGAIN || errno == EINTR)) return 1;
     struct cmsghdr *header = count > 0 ? CMSG_FIRSTHDR(&message) : NULL;
@@ -36,14 +36,14 @@ static int receive(int link, int *files, int flags) {       /* whether there is 
 
 static void write_files(int link, int *from, int *back) {
     static char buffer[1 << 16];
-    int files[FILES_MAX] = {-1, -1}, told[2] = {0, 0}, waiting = 1;
+    int files[2] = {-1, -1}, told[2] = {0, 0}, waiting = 1;
     while (from[0] >= 0 || from[1] >= 0) {
         struct pollfd fds[] = {{from[0], POLLIN, 0}, {from[1], POLLIN, 0}, {waiting ? link : -1, POLLIN, 0}};
-        if (poll(fds, 3, -1) < 0 && errno != EINTR) return;
+        if (poll(fds, 3, -1) < 0 && errno != EINTR) _exit(1);
         for (int i = 0; i < 2; i++) {
             if (!fds[i].revents) continue;
             ssize_t count = read(from[i], buffer, sizeof buffer);
-            if (waiting) waiting = receive(link, files, MSG_DONTWAIT);    /* what comes after the files were opened belongs there */
+            if (waiting) waiting = receive(link, files, 2, MSG_DONTWAIT); /* what comes after the files were opened belongs there */
             if (count <= 0) { close(from[i]), from[i] = -1; continue; }
             errno = 0;
             if (files[i] >= 0) put(files[i], buffer, count);
@@ -52,6 +52,8 @@ static void write_files(int link, int *from, int *back) {
             if (reason && !told[i]++)
                 dprintf(back[i], "fofoca: its output file can't be written: %s; `fofoca logs` has it all\n", strerror(reason));
         }
-        if (waiting && fds[2].revents) waiting = receive(link, files, MSG_DONTWAIT);
+        if (waiting && fds[2].revents) waiting = receive(link, files, 2, MSG_DONTWAIT);
     }
+    int own[] = {files[0], files[1], link, back[0], back[1]};      /* a file server has it all before the end is told */
+    for (int i = 0; i < 5; i++) if (own[i] >= 0) close(own[i]);
 }

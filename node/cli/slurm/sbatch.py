@@ -117,6 +117,8 @@ def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     from node.cli.commands.wait import wait_for
 
     now = wait_for(connect.agents(), job, None, known=True) or {}
+    if now["state"] == "succeeded":
+        return 0
     now = with_all_tasks(now, lambda first: agent.get(f"/v1/jobs/{job}", first=first))
     codes = [task["exit_code"] or int(task["state"] != "succeeded") for task in now["tasks"]]
-    return max(codes, default=int(now["state"] != "succeeded"))
+    return max(codes, default=1)

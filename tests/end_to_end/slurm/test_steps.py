@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.end_to_end.command_line import eventually
@@ -249,6 +250,24 @@ def test_an_element_whose_supervisor_is_killed_runs_again_and_no_other_does(ana:
     ana.fofoca.ok("wait", job)
     counts = [len((ana.home / f"{what}{index}").read_text()) for what in ("begun", "done") for index in range(5)]
     assert counts == [1, 1, 2, 1, 1, *[1] * 5]
+
+
+def test_a_killed_writer_spoils_the_output_of_one_element_at_most(ana: User) -> None:
+    script = "sleep 0.02; echo $SLURM_ARRAY_TASK_ID"
+    job = ana.shell('sbatch --parsable --mem=50M -o w%a --array=0-59%1 --wrap "$1"', script).out.strip()
+
+    def kill_writer() -> bool:
+        for each in psutil.process_iter(["uids", "cmdline"]):
+            if each.info["uids"].real == ana.uid and "--range" in (each.info["cmdline"] or ()):
+                with suppress(psutil.NoSuchProcess):
+                    each.kill()
+                    return True
+        return False
+
+    eventually("a worker has a writer", kill_writer)
+    ana.fofoca("wait", job)
+    well = [task["index"] for task in ana.fofoca.job(int(job))["tasks"] if task["attempt"] == 1]
+    assert sum((ana.home / f"w{index}").read_text() == f"{index}\n" for index in well) >= 59
 
 
 def supervisors_of(lab: str, container: str) -> Iterator[int]:
