@@ -1,12 +1,13 @@
-"""The records of a large array's tasks, with those that have succeeded packed into an eighth of their size.
+"""The records of a large array's tasks, with those that have succeeded compressed, neighbours together.
 
 Nothing changes such a record any more, and few are ever read again.
 """
 
 from __future__ import annotations
 
-from array import array
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import chain, compress
 from typing import Any
 
@@ -18,13 +19,17 @@ from scheduler.model.task import Result, TaskRecord
 
 PACKED_FROM = 1000
 """Tasks of an array; for fewer it saves nothing worth the time."""
+BLOCK_TASKS = 256
+LOOSE_PER_MISSING = 4
+"""A block is compressed anew when it has got so many records for each that it lacks: four times at most, in whichever
+order its tasks end, and also if a few of them fail."""
 
 _RESULT = [each.name for each in fields(TaskRecord)].index("result")
 _RESULT_TYPES: Any = tuple[tuple(each.type for each in fields(Result))]  # type: ignore[misc]
 _TYPES = tuple(_RESULT_TYPES if each.name == "result" else each.type for each in fields(TaskRecord))
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[_TYPES]).decode  # type: ignore[valid-type]
-_LENGTH_BYTES = 4
+_decode_block = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
 class PackedRecords(Mapping[int, TaskRecord]):
@@ -33,35 +38,46 @@ class PackedRecords(Mapping[int, TaskRecord]):
     def __init__(self, indices: Sequence[int]) -> None:
         self.others: dict[int, TaskRecord] = {}
         self._indices = indices
-        self._packed = bytearray()
-        self._starts = array("Q")
-        """Where the values of each task begin in `_packed`, by its place; 0 for one that is not there."""
+        self._is_packed = bytearray()
+        """By place, up to the last block that has any."""
+        self._blocks: dict[int, bytes] = {}
+        self._loose: dict[int, dict[int, bytes]] = {}
+        """What is still to be compressed, by block and place in it."""
         self._count = 0
 
     def __setitem__(self, index: int, record: TaskRecord) -> None:
-        assert not self._start(index), "a task that has succeeded stays as it is"
+        assert not self._has_packed(index), "a task that has succeeded stays as it is"
         if record.state is not State.SUCCEEDED or record.result is None:
             self.others[index] = record
             return
         values = list(astuple(record))
         values[_RESULT] = astuple(record.result)
-        packed, place = _encode(values), self._indices.index(index)
-        self._starts.extend([0] * (place + 1 - len(self._starts)))
-        self._starts[place] = len(self._packed) + _LENGTH_BYTES
-        self._packed += len(packed).to_bytes(_LENGTH_BYTES) + packed
+        self._pack(self._indices.index(index), _encode(values))
         self._count += 1
         self.others.pop(index, None)
 
+    def _pack(self, place: int, values: bytes) -> None:
+        number, within = divmod(place, BLOCK_TASKS)
+        first = place - within
+        end = min(first + BLOCK_TASKS, len(self._indices))
+        self._is_packed += bytes(max(0, end - len(self._is_packed)))
+        self._is_packed[place] = True
+        loose = self._loose.setdefault(number, {})
+        loose[within] = values
+        if len(loose) >= LOOSE_PER_MISSING * self._is_packed.count(0, first, end):
+            former = _opened(self._blocks[number]) if number in self._blocks else {}
+            self._blocks[number] = zlib.compress(_encode({**former, **self._loose.pop(number)}), 1)
+
     def __getitem__(self, index: int) -> TaskRecord:
-        if index in self.others or not (start := self._start(index)):
+        if index in self.others or not self._has_packed(index):
             return self.others[index]
-        length = int.from_bytes(self._packed[start - _LENGTH_BYTES : start])
-        values = list(_decode(self._packed[start : start + length]))
+        number, within = divmod(self._indices.index(index), BLOCK_TASKS)
+        values = list(_decode(self._loose.get(number, {}).get(within) or _opened(self._blocks[number])[within]))
         values[_RESULT] = Result(*values[_RESULT])
         return TaskRecord(*values)
 
     def __contains__(self, index: object) -> bool:
-        return index in self.others or (isinstance(index, int) and self._start(index) > 0)
+        return index in self.others or (isinstance(index, int) and self._has_packed(index))
 
     def __iter__(self) -> Iterator[int]:
         return chain(self.others, self.packed())
@@ -71,8 +87,14 @@ class PackedRecords(Mapping[int, TaskRecord]):
 
     def packed(self) -> Iterator[int]:
         """Yield the indices of those that are packed, in order."""
-        return compress(self._indices, self._starts)
+        return compress(self._indices, self._is_packed)
 
-    def _start(self, index: int) -> int:
-        place = self._indices.index(index) if index in self._indices else len(self._starts)
-        return self._starts[place] if place < len(self._starts) else 0
+    def _has_packed(self, index: int) -> bool:
+        place = self._indices.index(index) if index in self._indices else len(self._is_packed)
+        return place < len(self._is_packed) and bool(self._is_packed[place])
+
+
+@lru_cache(maxsize=4)
+def _opened(block: bytes) -> Mapping[int, bytes]:
+    """Lists of tasks go through a block in order, so the last few stay open."""
+    return _decode_block(zlib.decompress(block))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import tracemalloc
 from collections import Counter
 from dataclasses import replace
@@ -230,20 +231,28 @@ def test_fault_worlds_find_tasks_that_are_taken_for_untouched_and_have_run(monke
     assert any(not troubled(seed).passed for seed in range(16))
 
 
-def test_the_records_of_a_large_array_are_all_there_in_a_hundred_bytes_each():
-    result = Result(0, None, False, False, None, 1 << 20, 10**6, 1.8e9, 1.8e9 + 0.5, written=(0, 0))
-    done = TaskRecord(State.SUCCEEDED, 1, "n1", True, "", result, 1, 1_800_000_000)
-    retried = msgspec.structs.replace(done, attempt=2, previous=(PreviousAttempt(1, "n2", "lost", result),))
-    records = {**dict.fromkeys(range(7, 30_007, 3), done), 10: retried, 13: TaskRecord(State.FAILED), 16: TaskRecord()}
+@pytest.mark.parametrize("seed", [None, 1], ids=["in order", "in any order"])
+def test_the_records_of_a_large_array_are_all_there_in_few_bytes_each(seed):
+    draw = random.Random(0).randrange
+
+    def done(index):
+        began_s = 1.8e9 + index / 1000
+        result = Result(0, None, False, False, None, draw(99) << 12, draw(10**6), began_s, began_s + draw(9) / 1000)
+        return TaskRecord(State.SUCCEEDED, 1, f"n{draw(8)}", True, "", result, 1, 1_800_000_000)
+
+    records = {index: done(index) for index in range(7, 60_000, 3)}
+    records[10] = msgspec.structs.replace(done(10), previous=(PreviousAttempt(1, "n2", "lost", done(0).result),))
+    records |= {16: TaskRecord(), **dict.fromkeys(range(13, 60_000, 900), TaskRecord(State.FAILED))}
+    order = list(records) if seed is None else random.Random(seed).sample(list(records), len(records))
     tracemalloc.start()
-    packed = PackedRecords(range(1, 60_000, 3))
-    for index in reversed(records):
+    packed = PackedRecords(range(1, 90_000, 3))
+    for index in order:
         packed[index] = records[index]
     taken_bytes = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
     assert dict(packed) == records
-    assert (len(packed), 4 in packed, 5 in packed, packed.get(59_998)) == (len(records), False, False, None)
-    assert taken_bytes < 100 * len(records)
+    assert (len(packed), 4 in packed, 5 in packed, packed.get(89_998)) == (len(records), False, False, None)
+    assert taken_bytes < 45 * len(records)
 
 
 def test_a_range_for_an_agent_that_had_just_died_is_worked_off_elsewhere():
