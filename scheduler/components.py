@@ -55,7 +55,8 @@ class Components:
     def explain(self, job_id: int, now: float = inf) -> Explanation:
         """Say why a job of this home waits, or where and why it runs; raises UnknownJob."""
         job, leader, rules = self.home.job(job_id), self.leader, self.job_policy
-        position, waiting = job.queue_status.position, job.queue_status.waiting
+        position = job.queue_status.position
+        waiting = max(self.home.queue_client.waiting, position + 1)  # a job's status comes only when its place changes
         if leader.leading:
             position, waiting = leader.position(job_id), leader.waitlist.waiting
         kept = rules.kept_nodes(job.spec, min(now, rules.wall.now)) if job.waiting else NOBODY

@@ -51,7 +51,6 @@ class QueueStatus(msgspec.Struct, gc=False):
     epoch: int = 0
     order: int = 0
     position: int = -1
-    waiting: int = 0
     quota: str = ""
     making_room: int = 0
     start_s: float = inf

@@ -123,11 +123,7 @@ class QueueClient(Part):
         job = self._jobs.get(status.job)
         if job is None:
             return
-        job.queue_status.position, job.queue_status.waiting, job.queue_status.quota = (
-            status.position,
-            status.waiting,
-            status.quota,
-        )
+        job.queue_status.position, job.queue_status.quota = status.position, status.quota
         job.queue_status.making_room = status.making_room
         job.queue_status.start_s = fx.now + status.start_in_s if status.start_in_s >= 0 else inf
         if (status.boot_epoch, status.version) == (self._boot_epoch, job.queue_status.version):

@@ -75,6 +75,7 @@ class QueueLeader(Part):
         self._ending_gangs = EndingGangs(shared.config.gather_s)
         self._seen_version = -1
         self._published: tuple[int, int] | None = None
+        self._positions_due: list[int] = []
         self.leading = False
         self.epoch = 0
         self.epoch_seen = 0
@@ -211,12 +212,14 @@ class QueueLeader(Part):
         self._send_pending_status(fx, entry.home, entry.pending)
 
     def _send_pending_status(self, fx: Effects, home: str, pending: PendingJob) -> None:
-        job, start_s = pending.job, self._start_s(pending.job)
+        job, position, start_s = pending.job, self.position(pending.job), self._start_s(pending.job)
+        if entry := self.waitlist.entries.get(job):
+            entry.position_sent = position
         status = PendingJobStatus(
             job,
             pending.boot_epoch,
             pending.version,
-            self.position(job),
+            position,
             self.waitlist.waiting,
             self.waitlist.quota_of(job),
             self.preemption.nodes_making_room(job),
@@ -354,7 +357,7 @@ class QueueLeader(Part):
         self._changed = True
 
     def on_publish_timer(self, fx: Effects) -> None:
-        """Gossip the number waiting, and tell the homes of the first in the queue where those stand."""
+        """Gossip the number waiting, and tell homes where their jobs stand."""
         self._send_positions(fx)
         if self._published != (self.epoch, self.waitlist.waiting):
             self._send_waiting(fx)
@@ -383,10 +386,16 @@ class QueueLeader(Part):
         fx.act(Publish("leader", encode_gossip(Leads(self.epoch, self.waitlist.waiting)), load))
 
     def _send_positions(self, fx: Effects) -> None:
+        """Tell of the first jobs at once and of all others in turns, so that a long queue costs few messages."""
         for position, job_id in enumerate(self.waitlist.queue.first(POSITIONS_SENT_MAX)):
             entry = self.waitlist.entries[job_id]
             start_s = self._start_s(job_id) if position < len(self._plan.reservations) else inf
             moved = start_s != entry.start_sent_s and not abs(start_s - entry.start_sent_s) < START_MOVED_S
             if entry.position_sent != position or moved:
-                entry.position_sent, entry.start_sent_s = position, start_s
+                entry.start_sent_s = start_s
                 self._send_status(fx, entry)
+        due = self._positions_due = self._positions_due or list(self.waitlist.entries)
+        for job_id in due[-POSITIONS_SENT_MAX:]:
+            if (other := self.waitlist.entries.get(job_id)) and other.position_sent != self.position(job_id):
+                self._send_status(fx, other)
+        del due[-POSITIONS_SENT_MAX:]

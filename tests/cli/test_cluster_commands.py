@@ -93,7 +93,8 @@ def test_a_directory_is_imported_as_a_tar(fofoca: Callable[..., Any], agent: Any
     (tmp_path / "bin").mkdir()
     stored = {"name": "x", "tag": "1", "digest": "sha256:b", "size_bytes": 10}
     agent.prepare("PUT", "/v1/images/x:1", stored)
-    assert fofoca("image", "import", "x:1", str(tmp_path)).out == "x:1  sha256:b  10\n"
+    result = fofoca("image", "import", "x:1", str(tmp_path))
+    assert (result.out, result.err) == ("x:1  sha256:b  10\n", "note: 10 is the image's size in bytes\n")
     assert agent.asked[0][2][257:262] == b"ustar"
 
 

@@ -158,3 +158,14 @@ def test_a_registry_may_send_nodes_to_one_more_host(fofoca: Callable[..., Any], 
     agent.prepare("PUT", "/v1/registries/quay.example", {})
     assert fofoca("registry", "allow", "quay.example", "--beside", "b.example").code == 0
     assert agent.asked[-1][2] == {"beside": ["a.example", "b.example"]}
+
+
+def test_a_service_without_a_ready_instance_is_called_down(fofoca: Callable[..., Any], agent: Any) -> None:
+    """Programs get the state that released versions gave them."""
+    for ready, word in ((0, "down"), (1, "degraded")):
+        known = service(state="degraded", ready=ready, replicas=2)
+        agent.prepare("GET", "/v1/services", [known])
+        agent.prepare("GET", PATH, known)
+        assert fofoca("service", "ls").out.splitlines()[1].split()[3] == word
+        assert fofoca("service", "show", "web").out.startswith(f"web: version 1, {word}, {ready} of 2")
+        assert '"degraded"' in fofoca("service", "show", "web", "--json").out

@@ -243,3 +243,15 @@ def test_what_no_node_could_ever_give_is_named_before_what_is_short_for_now():
     cluster.submit("n1", replace_spec(request=Resources(1000, MIB)))
     job = cluster.submit("n1", replace_spec(request=Resources(500, 8192 * MIB)))
     assert [each.dimension for each in cluster.agent("n1").explain(job).short] == ["memory", "cpu"]
+
+
+def test_every_home_explains_the_places_that_the_leaders_queue_has():
+    """Also after a job has overtaken all others, and behind the first hundred, whose homes hear of it in turns."""
+    cluster = Cluster(run_mean_s=1e6)
+    for _ in range(12 + 110):
+        cluster.submit("n2")
+    cluster.submit("n3", replace_spec(priority=5))
+    cluster.run(4.0)
+    queue = cluster.agent("n1").waiting()
+    explained = [cluster.agent(each.home).explain(each.job) for each in queue]
+    assert [(each.position, each.waiting) for each in explained] == [(place, 111) for place in range(111)]

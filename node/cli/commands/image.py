@@ -42,7 +42,8 @@ def import_image(name: str, path: Path) -> Any:
     tar), or a docker-archive as `docker save` writes it. `-` is standard input.
 
     Tars may be plain or packed with gz, bz2, xz or zstd. Of a packed image, command, environment, user, working
-    directory and stop signal are taken over: they hold for jobs that say nothing else.
+    directory and stop signal are taken over: they hold for jobs that say nothing else. Prints the
+    image's name, digest and size.
     """
     from node.images import upload
 
@@ -81,7 +82,10 @@ def _noted(image: dict[str, Any]) -> dict[str, Any]:
 
 
 def _print_stored(image: dict[str, Any]) -> None:
-    print(f"{image['name']}:{image['tag']}  {image['digest']}  {show.size(image['size_bytes'])}")
+    size = show.size(image["size_bytes"])
+    print(f"{image['name']}:{image['tag']}  {image['digest']}  {size}", flush=True)
+    if size.isdigit():  # scripts read this line, so it gets no unit
+        print(f"note: {size} is the image's size in bytes", file=sys.stderr)
 
 
 @image.command("build", short_help="Build an image of a Debian or Ubuntu release.")

@@ -264,6 +264,7 @@ def _print_services(services: list[dict[str, Any]]) -> None:
     columns: dict[str, Any] = {name.upper(): name for name in ("service", "owner", "version", "state")}
     columns |= {
         "SERVICE": "name",
+        "STATE": _state,
         "READY": lambda each: f"{each['ready']}/{each['replicas']}",
         "IMAGE": "image",
         "PUBLISHED": lambda each: " ".join(each["publish"]),
@@ -438,10 +439,15 @@ def _why_not(status: dict[str, Any], wanted: int) -> str:
     return f"{status['name']} runs version {status['version']}, which somebody else wanted since"
 
 
+def _state(status: dict[str, Any]) -> str:
+    """Return the state for people. The API's `degraded` also covers a service without a ready instance."""
+    return "down" if status["state"] == "degraded" and not status["ready"] else str(status["state"])
+
+
 def _summary(status: dict[str, Any]) -> str:
     doing = f": {status['doing']}" if status["doing"] else ""
     ready = f"{status['ready']} of {status['replicas']} instances ready"
-    return f"{status['name']}: version {status['version']}, {status['state']}, {ready}{doing}"
+    return f"{status['name']}: version {status['version']}, {_state(status)}, {ready}{doing}"
 
 
 def _path(name: str, owner: str | None, more: str = "") -> str:
