@@ -95,7 +95,7 @@ class MemberDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VersionDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Which node answers, and whom it takes the caller for."""
+    """Which node answers, and which user it takes the caller for."""
 
     version: str
     node: str

@@ -41,7 +41,7 @@ class DrainedDocument(NodeOrderDocument, frozen=True, kw_only=True):
 
 @route("GET /v1/version")
 async def version(context: RequestContext) -> VersionDocument:
-    """Say which node answers, and whom it takes the caller for."""
+    """Say which node answers, and which user it takes the caller for."""
     services, principal = context.services, context.principal
     return VersionDocument(
         version=services.version,

@@ -59,7 +59,7 @@ FORGOTTEN = "its node keeps the newest outputs alone, and has forgotten this one
     Parameter("attempt", "string", "the number of an attempt, or `previous`"),
     Parameter("alone", YES, "nothing of later attempts"),
     Parameter("whole", YES, "the task's command waits for this reader"),
-    Parameter("since", "moment", "what was written then or later", UNIX_MAX_S),
+    Parameter("since", "moment", "output from then on", UNIX_MAX_S),
     Parameter("tail", "integer", "the last so many lines of each output, to begin with", LINES_MAX),
     Parameter("timestamps", YES, "whole lines, each behind the time when it was written"),
     WAIT,

@@ -1,10 +1,10 @@
 """
 Which cluster is meant, and how to reach it.
 
-In this order: --node-api URL; FOFOCA_API; the lab of this user; `api` in ~/.config/fofoca/config.toml; an agent of this
+In this order: --node-api URL, FOFOCA_API, the lab of this user, `api` in ~/.config/fofoca/config.toml, an agent of this
 machine at its usual places. The token is FOFOCA_TOKEN's, else the lab's where the address is one of the lab's, else
-`token` of the configuration file. Whom to trust by https:// is said by --ca-file, FOFOCA_CA_FILE or `ca_file` of the
-configuration file, else by this host. By a socket of this machine an agent knows its users without a token.
+`token` of the configuration file. The authorities for https:// come from --ca-file, FOFOCA_CA_FILE or `ca_file` of the
+configuration file, else from this host. By a socket of this machine an agent knows its users without a token.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def asks_node(function: Function) -> Function:
 
     options = (
         ("--node-api", "URL", None, "The agent to ask: http[s]://HOST:PORT or unix:///PATH."),
-        ("--ca-file", "FILE", click.Path(), "Whom to trust by https:// (PEM)."),
+        ("--ca-file", "FILE", click.Path(), "Authorities to trust for https:// (PEM)."),
     )
     for name, metavar, kind, text in reversed(options):
         option = click.option(name, metavar=metavar, type=kind, help=text, expose_value=False, callback=_keep)

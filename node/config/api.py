@@ -35,7 +35,7 @@ class ApiSection(Section, name="api", about="The HTTP API, for users and for oth
     body_bytes_max: int = setting(
         8 << 20,
         "Largest body of a request; uploads of images are bounded by api.image_bytes_max.",
-        trade_off="What a caller may make the node keep in memory at once.",
+        trade_off="A caller can make the node keep that much in memory at once.",
         low=64 << 10,
         high=256 << 20,
     )

@@ -14,7 +14,7 @@ class DoorSection(Section, name="door", about="The request door: HTTP requests t
     listen: str | None = setting(
         None,
         "Address and port (`host:port`) of the door.",
-        trade_off="Whoever reaches it reaches the sites; behind a front end it should listen where that one alone is.",
+        trade_off="Its clients reach all sites. Behind a front end it should listen where only that one can connect.",
         unset="no door on this node; it may still keep sites and run their containers",
     )
     catalogue: str | None = setting(
@@ -26,7 +26,7 @@ class DoorSection(Section, name="door", about="The request door: HTTP requests t
     front_ends: tuple[str, ...] = setting(
         (),
         'Networks of the front ends, such as ["10.0.0.0/24"]: their headers (X-Backend and so on) make and change '
-        "sites of any user. Whoever shows a token of role door is a front end, too.",
+        "sites of any user. A client with a token of role door is a front end, too.",
         trade_off="Everybody in these networks can start containers as anybody.",
         unset="none but those with a token of role door",
     )
@@ -80,7 +80,7 @@ class DoorSection(Section, name="door", about="The request door: HTTP requests t
     site_requests_max: int = setting(
         500,
         "How many requests of one site are carried at once.",
-        trade_off="What one busy or stuck site may take of door.connections_max.",
+        trade_off="One busy or stuck site may take that many of door.connections_max.",
         low=1,
     )
     head_bytes_max: int = setting(16 << 10, "Largest head of a request.", low=1 << 10, high=256 << 10)

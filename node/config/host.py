@@ -19,7 +19,7 @@ class HostSection(
     users: tuple[str, ...] | None = setting(
         None,
         "Accounts of this host that use the cluster as themselves, without a token: names, and groups as @NAME, such "
-        'as ["@hpc", "ana"]; []: none. The kernel tells the agent who calls. root is an administrator.',
+        'as ["@hpc", "ana"]; []: none. The kernel tells the agent which account calls. root is an administrator.',
         unset="ordinary accounts: those from UID_MIN of /etc/login.defs on",
         pattern=r"@?[A-Za-z0-9_][A-Za-z0-9._-]{0,63}",
         expected="names of accounts, and of groups with @ before them",
@@ -45,7 +45,7 @@ class HostSection(
     writable: tuple[str, ...] = setting(
         ("/home",),
         "Folders of this host that jobs of these users have, with their own rights: shared homes and scratch space.",
-        trade_off="What is not in one of them they only read.",
+        trade_off="They can only read all other folders.",
         pattern=r"/.+",
         expected="absolute paths",
     )

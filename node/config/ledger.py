@@ -32,7 +32,7 @@ class LedgerSection(
     )
     etcd_prefix: str = setting(
         "/fofoca",
-        "What the names of all keys begin with.",
+        "The beginning of all keys' names.",
         pattern=r"(/[A-Za-z0-9._-]+)+",
         expected="a path such as /fofoca",
     )

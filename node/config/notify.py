@@ -10,15 +10,13 @@ from node.errors import InvalidConfig
 
 
 @dataclass(frozen=True, kw_only=True)
-class NotifySection(
-    Section, name="notify", about="Whom this node tells when jobs that were submitted here begin or end."
-):
+class NotifySection(Section, name="notify", about="Notifications when jobs that were submitted here begin or end."):
     urls: bool = setting(True, "Whether jobs may have a URL called (`--notify`).")
     url_networks: tuple[str, ...] = setting(
         (),
         'Networks that are called besides, such as ["127.0.0.0/8"].',
         unset="every address but this host's own, loopback, link-local and reserved ones, and clouds' metadata",
-        trade_off="What listens there may take a request from this host for an operator's.",
+        trade_off="A program that listens there may take a request from this host for an operator's.",
     )
     sendmail: str | None = setting(
         None,
@@ -29,7 +27,8 @@ class NotifySection(
     )
     mail_to: tuple[str, ...] | None = setting(
         None,
-        'To whom: addresses, users of this host, @DOMAIN for all of one, such as ["@example.org", "root"]; []: nobody.',
+        "Allowed receivers: addresses, users of this host, @DOMAIN for all of one, such as "
+        '["@example.org", "root"]; []: nobody.',
         unset="anybody, for operators and this host's own users, who could write to them anyway; nobody for others",
         pattern=r"@?[A-Za-z0-9_][A-Za-z0-9._%+@-]{0,318}",
         expected="addresses, and domains with @ before them",

@@ -22,7 +22,7 @@ LABEL = r"[A-Za-z0-9]([A-Za-z0-9_./-]{0,61}[A-Za-z0-9])?"
 
 
 @dataclass(frozen=True, kw_only=True)
-class NodeSection(Section, name="node", about="Who this node is, and where it keeps what it must not forget."):
+class NodeSection(Section, name="node", about="This node's name, address and data directory."):
     name: str | None = setting(
         None,
         "The node's name in the cluster; no two nodes may share one.",
@@ -51,7 +51,7 @@ class NodeSection(Section, name="node", about="Who this node is, and where it ke
     )
     labels: dict[str, str] = setting(  # noqa: RUF009 (it is a field, with a factory of its own)
         dict,
-        'What jobs may ask for by constraint, such as { disk = "ssd", rack = "a3" }.',
+        'Labels that jobs may ask for by constraint, such as { disk = "ssd", rack = "a3" }.',
         unset="no labels",
         pattern=LABEL,
         expected="labels of letters, digits and _ . / -, 63 at most each",
@@ -72,7 +72,7 @@ class ClusterSection(Section, name="cluster", about="Which cluster this node bel
         "`(umask 077; head -c 32 /dev/urandom | base64 > FILE)` makes one. "
         "Of several keys, a line each, the first one seals; orders by `fofoca keys` rewrite the file. "
         "All that nodes say to each other is sealed with it, and users' tokens are signed under it.",
-        trade_off="Whoever reads it owns the cluster.",
+        trade_off="A copy of it gives full control of the cluster.",
         unset="no key: the node listens on loopback addresses only, and every local caller is an administrator",
         **PATH,
     )
@@ -138,7 +138,7 @@ class GossipSection(Section, name="gossip", about="How nodes hear of each other 
 
 
 @dataclass(frozen=True, kw_only=True)
-class ResourcesSection(Section, name="resources", about="What the node has, and what it offers to tasks."):
+class ResourcesSection(Section, name="resources", about="The node's capacity, and the part that it offers to tasks."):
     cpu_milli: int | None = setting(
         None,
         'The node\'s capacity: thousandths of a core, or a text such as "4" (cores).',
@@ -149,11 +149,11 @@ class ResourcesSection(Section, name="resources", about="What the node has, and 
     memory_bytes: int | None = setting(None, "The node's capacity.", unset="the host's memory", low=1 << 20)
     extra: dict[str, str] = setting(  # noqa: RUF009 (it is a field, with a factory of its own)
         dict,
-        'What the node has besides, by name: a number, such as { licence = "2" }, or its devices one by one, such as '
+        'Further resources, by name: a number, such as { licence = "2" }, or its devices one by one, such as '
         '{ gpu = ["a100:/dev/nvidia0", "a100:/dev/nvidia1"] }. Tasks ask for it, have their own devices and no others, '
         "and it is never overcommitted. A device is a path below /dev (several with + between), or its name in a "
         'description (CDI) of its maker\'s toolkit, such as "nvidia.com/gpu=0"; "nvidia.com/gpu" are all of them. '
-        "What is before a colon is its type.",
+        "The word before a colon is its type.",
         unset="the GPUs that /etc/cdi and /var/run/cdi describe, as `gpu`, unless resources.cpu_milli is set",
         values=rf"[0-9]{{1,12}}|{INSTANCE}( {INSTANCE})*",
         expected="numbers, as texts, or devices such as /dev/fpga0, a100:/dev/nvidia0 or nvidia.com/gpu",
@@ -170,7 +170,7 @@ class ResourcesSection(Section, name="resources", about="What the node has, and 
     reserve_disk_bytes: int = setting(
         128 << 20,
         "Room kept free on the data directory's file system: with less, the node takes no new jobs and tasks.",
-        trade_off="Too little, and what runs may fill the disk before anybody notices.",
+        trade_off="Too little, and running tasks may fill the disk unnoticed.",
         low=0,
     )
     low_disk_bytes: int = setting(
@@ -266,7 +266,7 @@ class ResourcesSection(Section, name="resources", about="What the node has, and 
 class RuntimeSection(Section, name="runtime", about="How tasks run on this node."):
     kind: str = setting(
         "auto",
-        "What runs tasks: LXC containers, or plain processes.",
+        "The runtime of tasks: LXC containers, or plain processes.",
         trade_off="`process` isolates nothing; it is for machines where LXC can't run. `auto` says at start what it "
         "took, and why.",
         choices=("auto", "lxc", "process"),
@@ -306,7 +306,7 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
     )
     log_bytes_max: int = setting(
         64 << 20,
-        "What is kept of each of a task's outputs (stdout, stderr).",
+        "Bytes kept of each of a task's outputs (stdout, stderr).",
         trade_off="Of more, the first half of it and the newest bytes stay.",
         low=16 << 10,
         high=1 << 40,
@@ -485,7 +485,7 @@ class SecuritySection(Section, name="security", about="What jobs may ask for bey
 
 
 @dataclass(frozen=True, kw_only=True)
-class ImagesSection(Section, name="images", about="What this node keeps of images, and how it builds them."):
+class ImagesSection(Section, name="images", about="How this node keeps and builds images."):
     disk_bytes_max: int = setting(
         64 << 30,
         "How much all images' files may be. Beyond it, images that nobody uses go, longest unused first, when another "
@@ -517,13 +517,13 @@ class SchedulingSection(Section, name="scheduler", about="How this node decides 
         "best-fit",
         "Which fitting node a task gets: the fullest (best-fit), the emptiest (spread), or of full ones that whose "
         "rest is most use (the others).",
-        trade_off="best-fit keeps room for large tasks and lets nodes idle; spread hurts less when a node is lost; "
+        trade_off="best-fit keeps room for large tasks and lets nodes idle. spread hurts less when a node is lost. "
         "residue packs tightest and takes several times as long to decide.",
         choices=("best-fit", "spread", "balance", "dot-product", "cosine", "norm", "residue"),
     )
     queue_policy: str = setting(
         "easy",
-        "What may start behind the first waiting job that finds no room: nothing (fcfs), what does not delay it "
+        "Jobs that may start behind the first waiting job that finds no room: nothing (fcfs), what does not delay it "
         "(easy), or what delays none of the first reservations_max (conservative).",
         trade_off="The node that leads the queue decides by its own, so it should be the same on all, as the next two.",
         choices=("fcfs", "easy", "conservative"),
@@ -572,7 +572,7 @@ class SchedulingSection(Section, name="scheduler", about="How this node decides 
     )
     history_jobs_max: int = setting(
         10_000,
-        "How many ended jobs of this home are remembered; the oldest of whoever has most are forgotten first.",
+        "How many ended jobs of this home are remembered. The owner with most loses their oldest first.",
         trade_off="About 1 KB of disk and memory a job, and one row a task.",
         low=10,
         high=10_000_000,
@@ -580,7 +580,7 @@ class SchedulingSection(Section, name="scheduler", about="How this node decides 
 
 
 @dataclass(frozen=True, kw_only=True)
-class LoggingSection(Section, name="log", about="What the agent writes to stderr."):
+class LoggingSection(Section, name="log", about="The agent's log, on stderr."):
     level: str = setting(
         "info", "The least important events that are written.", choices=("debug", "info", "warning", "error")
     )
@@ -588,7 +588,7 @@ class LoggingSection(Section, name="log", about="What the agent writes to stderr
 
 
 @dataclass(frozen=True, kw_only=True)
-class EventsSection(Section, name="events", about="What the node remembers of what happened (`fofoca events`)."):
+class EventsSection(Section, name="events", about="The events that the node keeps (`fofoca events`)."):
     keep_s: float = setting(7 * 86_400.0, "For how long events are kept.", low=60, high=10 * 366 * 86_400)
     count_max: int = setting(
         100_000,

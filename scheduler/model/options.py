@@ -94,7 +94,7 @@ GENERAL = (
     Option("array", "array", text("RANGE"), "One task for each index: 0-9, 1-9:2, 1-5,7, 0-99%10 (ten at once).",
            "`FIRST-LAST[:STEP][%AT_ONCE]`, or a list of them.", common=True),
     Option("time", "time_limit_s", TIME, "Stop tasks that run longer: 60s, 5m, 1h30m.", live=True, common=True),
-    Option("env", "env", many("NAME[=VALUE]", "environment"), "Set a variable; alone it is as here.", common=True),
+    Option("env", "env", many("NAME[=VALUE]", "environment"), "Set a variable; NAME alone copies it.", common=True),
     Option("env-file", "env", many("FILE", "environment"), "Set those of a file: NAME=VALUE.", common=True),
     Option("priority", "priority", number(), "Higher goes first.",
            "-1000000 to 1000000; above 0 for operators.", live=True),
@@ -106,7 +106,7 @@ GENERAL = (
     Option("kind", "kind", choice("batch", "service"), "Run to an end, or keep running."),
     Option("attempts", "attempts_max", number(1), "Tries of a task that can't be set up or is lost.",
            "Also of a `batch` task that got unhealthy. One whose command ended has ended, whatever its exit code."),
-    Option("on-lost", "on_lost", choice("requeue", "fail", "single"), "What a lost node means.",
+    Option("on-lost", "on_lost", choice("requeue", "fail", "single"), "The effect of a lost node.",
            "For the tasks on it: `requeue`, `fail`, or `single`: requeue, but only when the lost attempt has surely "
            "been stopped by its lease."),
     Option("pids", "pids_max", number(1), "How many processes a task may have.", "Threads count, too.", live=True,
@@ -122,12 +122,12 @@ GENERAL = (
     Option("limit-memory", "limit.memory_bytes", SIZE, "Enforce this much memory instead of what --memory reserves.",
            "0: the request.", live=True, compose="mem_limit"),
     Option("extra", "extra", many("NAME[:COUNT]", "typed-counts"), "More that nodes have: gpu:a100:2.",
-           "What nodes' `resources.extra` names, reserved for each task: `{\"gpu\": 2}`, or `{\"gpu/a100\": 2}` of a "
+           "Resources of nodes' `resources.extra`, reserved for each task: `{\"gpu\": 2}`, or `{\"gpu/a100\": 2}` of a "
            "type.", docker="gpus", slurm="gres"),
-    Option("", "limit", API_ONLY, "What its cgroup enforces.",
+    Option("", "limit", API_ONLY, "The limits that its cgroup enforces.",
            '`{"cpu_milli", "memory_bytes"}`; 0 or left out: memory at the request, CPU not limited.'),
     Option("", "argv", API_ONLY, "Command and arguments.", "Without it the image's own command runs."),
-    Option("", "arguments", API_ONLY, "In place of `argv`: what the image's own entrypoint gets.",
+    Option("", "arguments", API_ONLY, "In place of `argv`: the arguments of the image's own entrypoint.",
            "As with `docker run`."),
     Option("", "limits", API_ONLY, "Further limits: swap, cores, block I/O, rlimits ...",
            "[job.md](job.md) has every field of this and the following parts."),
@@ -138,7 +138,7 @@ GENERAL = (
     Option("", "gang", API_ONLY, "Tasks that run together on several nodes."),
     Option("", "queueing", API_ONLY, "When it may start, in whose name, and where."),
     Option("", "placement", API_ONLY, "Beside what it runs: near, apart, spread."),
-    Option("", "notify", API_ONLY, "Who is told when it begins or ends."),
+    Option("", "notify", API_ONLY, "Notifications of its begin or end."),
     Option("", "script", API_ONLY, "A batch script in place of `argv`, its folder and its files."),
 )  # fmt: skip
 
@@ -195,10 +195,10 @@ NETWORKING = (
     Option("publish", "networking.publish", many("[HOST:]PORT[/udp][:local]", "publish"),
            "Reach a port of the task through its node, at HOST or at a port the node picks.",
            "32 at most; see [publish](#publish).", needs=("network", "publish"), short="p", common=True),
-    Option("rate-in", "networking.rate_in", SIZE, "What the task may receive a second: 10M.",
-           "On eth0; 0: not limited. What comes too fast waits up to 0.1 s.", needs=("network", "rates")),
-    Option("rate-out", "networking.rate_out", SIZE, "What the task may send a second: 500K.",
-           "What it sends too fast is dropped, with a burst of a tenth of a second (128 KiB at least).",
+    Option("rate-in", "networking.rate_in", SIZE, "Bytes the task may receive a second: 10M.",
+           "On eth0; 0: not limited. Packets that come too fast wait up to 0.1 s.", needs=("network", "rates")),
+    Option("rate-out", "networking.rate_out", SIZE, "Bytes the task may send a second: 500K.",
+           "Packets sent too fast are dropped, with a burst of a tenth of a second (128 KiB at least).",
            needs=("network", "rates")),
     Option("mac", "networking.mac", Value("mac", "ADDRESS"), "The hardware address of eth0.",
            "The first byte ends in 2, 6, a or e (locally administered). Refused at the start if the node has it "
@@ -254,7 +254,7 @@ FILES = (
     Option("shm-size", "files.shm_bytes", SIZE, "Size of /dev/shm, in its memory.",
            "Where PyTorch's loaders and PostgreSQL share data.", default="half of its memory",
            needs=("files", "shm-size"), later=True, compose="shm_size"),
-    Option("free-disk", "files.free_bytes", SIZE, "What has to be free on the node's disk when a task starts.",
+    Option("free-disk", "files.free_bytes", SIZE, "Space that has to be free on the node's disk when a task starts.",
            "A smaller disk is never asked, and a fuller one later. It is not set aside: `scratch` is.",
            needs=("files", "free-space"), later=True, slurm="tmp"),
     Option("read-only-root", "files.read_only_root", FLAG, "Let the task change nothing but its mounts.",
@@ -291,10 +291,10 @@ LIFE = (
            "It begins anew once a try has run for a while.", default="the cluster's own", live=True),
     Option("restart-backoff-max", "life.backoff_max_s", TIME, "The longest pause before a restart.",
            default="the cluster's own", live=True),
-    Option("stop-signal", "life.stop_signal", Value("signal", "NAME"), "What asks a task to end, before it is killed.",
+    Option("stop-signal", "life.stop_signal", Value("signal", "NAME"), "The signal that asks a task to end.",
            f"When it is cancelled, moved, unhealthy, or at its time limit. {SIGNALS}", default="the image's, or TERM",
            compose="stop_signal"),
-    Option("stop-grace", "stop_grace_s", TIME, "So long after that it is killed.", default="5s",
+    Option("stop-grace", "stop_grace_s", TIME, "Time from stop signal to SIGKILL.", default="5s",
            compose="stop_grace_period", docker="stop-timeout"),
     Option("init", "life.init", FLAG, "Run the command below an init, which ends orphans, instead of as process 1.",
            "Scripts, arrays of short tasks and tasks that run together always have one.",
@@ -305,7 +305,7 @@ LIFE = (
     Option("terminal", "life.terminal", FLAG, "Give the command a terminal, at which nobody types.",
            "All that it writes there is its standard output, with `\\r\\n` at the ends of lines.",
            needs=("processes", "terminal"), later=True, newest=True, compose="tty", docker="tty"),
-    Option("stdin-open", "life.stdin_open", FLAG, "Keep its standard input open: who reads it waits.",
+    Option("stdin-open", "life.stdin_open", FLAG, "Keep its standard input open, so that a read waits.",
            "For programs that end when their input does.", needs=("processes", "stdin"), later=True, newest=True,
            compose="stdin_open"),
     Option("signal", "life.warn_signal", Value("warning", "[B:]NAME[@TIME]"),
@@ -319,7 +319,7 @@ LIFE = (
            "for has ended, or at once in `wait`."),
     Option("", "life.health", API_ONLY, "How to tell whether a task that runs is well.", "See [health](#health).",
            live=True),
-    Option("", "life.image_health", API_ONLY, "In place of `health`: what differs from its image's own check.",
+    Option("", "life.image_health", API_ONLY, "In place of `health`: changes to its image's own check.",
            "See [there](#imagehealth).", needs=("checks", "image"), later=True, newest=True),
 )  # fmt: skip
 
@@ -343,7 +343,7 @@ HEALTH = (
     Option("health-timeout", "life.health.timeout_s", TIME, "A check that takes longer has failed (3s).",
            "0.1 to 86400.", live=True),
     Option("health-start", "life.health.start_period_s", TIME, "The grace after the start (10s).",
-           "What fails in it does not count and is tried again each second. It ends with the first time the task is "
+           "A check that fails in it is not counted, and repeated each second. It ends with the first time the task is "
            "healthy, and begins anew when the node's agent is restarted.", live=True),
     Option("health-failures", "life.health.failures_max", number(shown="N"),
            "Failures in a row until it is unhealthy (3).", live=True),
@@ -366,7 +366,7 @@ GANG = (
 QUEUEING = (
     Option("dependency", "queueing.after", Value("dependencies", "KIND:ID,..."),
            "Wait for other jobs: afterok:1001, afterany:1001:2001, after:1001+5m; ',' is all of them, '?' is one.",
-           "100 at most; `0` is none; see [dependency](#dependency).", live=True),
+           "100 at most, and `0` is none. See [dependency](#dependency).", live=True),
     Option("dependency", "queueing.after_any", TOGETHER, "One of them is enough, instead of all.", live=True),
     Option("dependency", "queueing.singleton", TOGETHER, "One at a time of the owner's jobs of this name.",
            "Over all homes that can be reached, in the order of submission (`--dependency singleton`).", live=True),
@@ -423,7 +423,7 @@ NOTIFY = (
 
 SCRIPT = (
     Option("chdir", "script.directory", Value("folder", "FOLDER"), "Where it runs.",
-           "Where there is no such folder it runs in `/tmp`, and says so. For who is no user of the hosts: where a "
+           "Where there is no such folder it runs in `/tmp`, and says so. For users without an account there: where a "
            "command without `text` runs, by default where its image says.", default="of a script: here", short="D",
            compose="working_dir", docker="workdir"),
     Option("output", "script.stdout", text("FILE"), "Write output there, too: %j, %A, %a, %x, %u, %N, %t.",
@@ -431,14 +431,14 @@ SCRIPT = (
            default="of a script: slurm-%j.out, of an array's slurm-%A_%a.out", short="o"),
     Option("error", "script.stderr", Value("error-file", "FILE"), "Where errors go.",
            "Both go to one file in the order they were written.", default="with the output", short="e"),
-    Option("input", "script.stdin", text("FILE"), "What it reads.", default="nothing"),
+    Option("input", "script.stdin", text("FILE"), "The file for its standard input.", default="nothing"),
     Option("open-mode", "script.append", Value("open-mode", choices=("truncate", "append")),
-           "What becomes of a file that exists.", "It is emptied, or gone on with."),
+           "Whether an existing file is emptied.", "It is emptied, or gone on with."),
     Option("", "script.text", API_ONLY, "The script, 4 MiB at most, beginning with `#!`.",
            "The job then has no `argv`. Inside it is `/run/job/script`."),
     Option("", "script.text_at_home", API_ONLY, "Set by nodes: the text is at the job's home, which nodes ask for it.",
            "Refused in a submission."),
-    Option("", "script.arguments", API_ONLY, "What follows the script's name."),
+    Option("", "script.arguments", API_ONLY, "The words after the script's name."),
     Option("", "script.umask", API_ONLY, "Of the command.", "18 is 022."),
     Option("", "script.tasks", API_ONLY, "How many tasks the script may start.", "`SLURM_NTASKS` tells it.", live=True),
     Option("", "script.title", API_ONLY, "The name as its user wrote it, where names here may not have all of it.",
@@ -457,7 +457,7 @@ GROUPS = {
     "Tasks that run together": GANG,
     "When it starts": QUEUEING,
     "Which nodes it gets": PLACEMENT,
-    "Who is told": NOTIFY,
+    "Notifications": NOTIFY,
     "Scripts": SCRIPT,
 }
 """All rows, by what they are about: the headings of `fofoca submit --help`."""

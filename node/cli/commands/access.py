@@ -166,14 +166,14 @@ def _revoke(text: str, agents: Agents) -> Answer:
 @token.command("create", short_help="Print a new token.")
 @click.argument("name", required=False)
 @click.option("--user", metavar="NAME", help="The same as NAME.")
-@click.option("--role", type=click.Choice(ROLES), default="user", show_default=True, help="What they may do.")
+@click.option("--role", type=click.Choice(ROLES), default="user", show_default=True, help="The user's role.")
 @click.option("--lifetime", metavar="TIME", default="365d", show_default=True, help="How long it is good for.")
 @click.option(
     "--key", "path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path),
     help=f"The cluster's key file. [default: the lab's, or {USUAL_KEY_FILE}]",
 )  # fmt: skip
 def token_create(name: str | None, user: str | None, role: str, lifetime: str, path: Path | None) -> None:
-    """Print a new token for NAME, whose jobs those of its requests are: set FOFOCA_TOKEN to it.
+    """Print a new token for the user NAME: set FOFOCA_TOKEN to it.
 
     Its id, by which it can be revoked, is told on stderr.
     """

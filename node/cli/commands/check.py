@@ -64,7 +64,7 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
 def shutdown(config: Path | None, for_good: bool) -> None:
     """End all containers here, each with its own grace, because the host is about to go down; stop the agent first.
 
-    What they did not finish counts as lost with the host, and runs again as its job says. The unit
+    Their unfinished tasks count as lost with the host, and run again as their jobs say. The unit
     fofoca-containers.service calls this. To empty a node that stays up use `fofoca drain`.
     """
     import trio

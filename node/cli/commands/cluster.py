@@ -133,7 +133,7 @@ def invite(hosts: int, valid: str) -> Any:
 
 @cluster.command("join", short_help="Have this host join a cluster.")
 @click.argument("node_address", metavar="ADDRESS")
-@click.option("--token", required=True, metavar="TOKEN", help="What `fofoca cluster invite` printed.")
+@click.option("--token", required=True, metavar="TOKEN", help="The token of `fofoca cluster invite`.")
 @_host_options
 def join(
     node_address: str, token: str, name: str | None, address: str | None, network: str | None, path: Path,

@@ -26,9 +26,9 @@ LOOK_INTERVAL_S = 1.0
 @IDS
 @connect.asks_node
 def hold(ids: tuple[JobTasks, ...]) -> None:
-    """Keep jobs, or tasks of arrays (12001.0-24,30), from starting anything more; what runs goes on.
+    """Keep jobs, or tasks of arrays (12001.0-24,30), from starting anything more; running tasks go on.
 
-    What an operator holds, only operators release.
+    Only operators release a job that an operator holds.
     """
     _steer("hold", ids)
 
@@ -63,7 +63,7 @@ def _is_held(job: dict[str, Any]) -> bool:
 @IDS
 @connect.asks_node
 def requeue(ids: tuple[JobTasks, ...]) -> None:
-    """Stop what runs of jobs, and line it up again, whatever their --on-lost says. What has ended is not run again."""
+    """Stop jobs' running tasks and queue them again, whatever their --on-lost says. Ended tasks are not run again."""
     _steer("requeue", ids)
 
 
@@ -93,7 +93,7 @@ def _each_task(tasks: tuple[str, ...], order: str) -> None:
 @NODES
 @connect.asks_node
 def cordon(names: tuple[str, ...]) -> None:
-    """Have nodes take nothing new; what they run goes on. It lasts until `uncordon`, across restarts too."""
+    """Have nodes take nothing new; their tasks go on. It lasts until `uncordon`, across restarts too."""
     _order(connect.agents(), names, "cordon")
 
 

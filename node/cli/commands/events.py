@@ -47,7 +47,7 @@ def events(
     as_json: bool,
 ) -> None:
     """Say what happened in the cluster, when and why, or to one job, node or service: what was submitted, placed,
-    started, restarted and ended, which nodes were lost and came back, who changed what.
+    started, restarted and ended, which nodes were lost and came back, and users' changes.
 
     Users see what happened to their jobs, operators everything. Nodes remember it for a week (`events.keep_s`).
     """

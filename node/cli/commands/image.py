@@ -96,7 +96,7 @@ def _print_stored(image: dict[str, Any]) -> None:
 @show.told(_print_stored)
 @connect.asks_node
 def build(name: str, suite: str, include: tuple[str, ...], variant: str | None) -> Any:
-    """Build an image with mmdebstrap on the node that answers; what it does is told on stderr.
+    """Build an image with mmdebstrap on the node that answers; its steps are told on stderr.
 
     \b
     fofoca image build web:1 --suite bookworm --include nginx-light,ca-certificates
@@ -149,7 +149,7 @@ print_images = show.table(
 @show.told(lambda images: _print_image(images))
 @connect.asks_node
 def show_image(name: str) -> Any:
-    """Show an image: its size, the nodes that have it, who uses it there, and how it says it is run."""
+    """Show an image: its size, the nodes that have it, the tasks that use it, and how it says it is run."""
     return connect.agents().get(f"/v1/images/{quote(name, safe=':')}").json()
 
 
@@ -205,13 +205,13 @@ def remove(names: tuple[str, ...]) -> None:
 
 
 @image.command("prune", short_help="Remove images that nobody uses.")
-@click.option("--unused-for", metavar="TIME", default="0s", help="Only what nobody has used for so long: 12h, 7d.")
+@click.option("--unused-for", metavar="TIME", default="0s", help="Only images unused for so long: 12h, 7d.")
 @click.option("--keep-last", type=click.IntRange(1), metavar="N", help="Also names: of every NAME all but N tags.")
 @click.option("--dry-run", is_flag=True, help="Only tell what would go.")
 @show.told(lambda removed: _print_removed(removed))
 @connect.asks_node
 def prune(unused_for: str, keep_last: int | None, dry_run: bool) -> Any:
-    """Remove, on every node, what nobody uses: images without a name, and copies that another node has, too.
+    """Remove, on every node, unused images without a name, and unused copies that another node has, too.
 
     With --keep-last the older tags of every name go as well, unless a task uses them.
     """

@@ -34,7 +34,7 @@ BY_LIMITS = "by the time limits of what runs (`scheduler.estimate_s`, an hour by
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
 def job(job: JobTasks, as_json: bool) -> None:
-    """Show one job and its tasks: what went wrong last, if anything did, where each task runs, and how it ended."""
+    """Show one job and its tasks: the last failure, if any, where each task runs, and how it ended."""
     agents = connect.agents()
     if as_json:
         output.print_json(whole_job(agents, job.path))
@@ -91,9 +91,9 @@ def jobs(owner: str | None, state: str | None, name: str | None, last: int | Non
 @output.told(lambda answer: _print_explanation(answer))
 @connect.asks_node
 def explain(job: JobTasks) -> Any:
-    """Say why a job waits: which resource is short on how many nodes, and who is before it.
+    """Say why a job waits: which resource is short on how many nodes, and its place in the queue.
 
-    What went wrong last comes first, if anything did: how that attempt ended, when, and what it wrote last.
+    The last failure comes first, if there is one: how that attempt ended, when, and its last lines.
     """
     return connect.agents().get(f"{job.path}/explain").json()
 
@@ -123,7 +123,7 @@ def _print_explanation(answer: dict[str, Any]) -> None:
 @click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 @connect.asks_node
 def cancel(ids: tuple[JobTasks, ...]) -> None:
-    """Cancel jobs, or tasks of arrays (12001.0-24,30): what waits never starts, what runs is stopped."""
+    """Cancel jobs, or tasks of arrays (12001.0-24,30): waiting tasks never start, running ones are stopped."""
     agents = connect.agents()
 
     def end(job: JobTasks) -> bool:

@@ -49,14 +49,14 @@ def lab() -> None:
 
 @lab.command(short_help="Start a lab; later commands find it.")
 @click.option("--nodes", type=click.IntRange(1, NODES_MAX), default=3, show_default=True, help="How many nodes.")
-@click.option("--cpu", metavar="CORES", default="2", show_default=True, help="What each node offers.")
-@click.option("--memory", metavar="SIZE", default="2G", show_default=True, help="What each node offers.")
+@click.option("--cpu", metavar="CORES", default="2", show_default=True, help="Each node's capacity.")
+@click.option("--memory", metavar="SIZE", default="2G", show_default=True, help="Each node's capacity.")
 @click.option(
     "--runtime",
     type=click.Choice(["auto", "lxc", "process"]),
     default="auto",
     show_default=True,
-    help="What runs tasks.",
+    help="The runtime of tasks.",
 )
 @click.option(
     "--overcommit", metavar="RATIO|auto", type=Ratio(1, OVERCOMMIT_MAX), default=1.0, show_default=True,
@@ -99,7 +99,7 @@ def down() -> None:
 @lab.command(short_help="Show the lab's nodes.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def status(as_json: bool) -> None:
-    """Show the lab's nodes: what runs of each, and where this machine's shell and browser reach it."""
+    """Show the lab's nodes: the state of each, and where this machine's shell and browser reach it."""
     from node.lab import status as looking
 
     running = looking.running()
@@ -142,7 +142,7 @@ def console(name: str | None) -> None:
 def execute(name: str, command: tuple[str, ...]) -> None:
     """Run a command on a node: in its network and under its name, with FOFOCA_API and FOFOCA_TOKEN set to its agent's.
 
-    The token is the administrator's, if you may read the lab's key. A command that goes on as somebody else gets none
+    The token is the administrator's, if you may read the lab's key. A command that goes on as another user gets none
     (`runuser -u ana -- fofoca ...`, su, sudo, setpriv): there people are known by their account.
 
     FOFOCA_DOOR is the request door of the first node that is on, whose front end such a command is.
@@ -245,7 +245,7 @@ def log(name: str, lines: int) -> None:
     type=click.Choice(["auto", "lxc", "process"]),
     default="auto",
     show_default=True,
-    help="What runs tasks.",
+    help="The runtime of tasks.",
 )
 def demo(runtime: str) -> None:
     """Three nodes share work, lose an agent, lose a host, and leave no trace."""

@@ -77,7 +77,7 @@ def logs(
     on with those that come. So it is of a site (b:u:shop:1), and of a job with --tail, --since or --timestamps.
 
     Of a task that was started more than once it is what the newest attempt wrote, or the last one that wrote anything;
-    --follow goes on with those that come. What is not to be had any more is named on stderr, and the exit code is 74.
+    --follow goes on with those that come. Output that is no longer kept is named on stderr, and the exit code is 74.
     """
     if attempt is not None and previous:
         raise click.UsageError("--attempt and --previous name two attempts; give one of them")

@@ -33,7 +33,7 @@ BAR_WIDTH = 5  # with which a usual row fits into 80 columns
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
 def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, as_json: bool) -> None:
-    """Show the nodes: what is committed to tasks, what is used, what is offered. Of one alone also what runs there."""
+    """Show the nodes with their committed, used and offered resources. Of one node also show its tasks."""
     agents = connect.agents()
     path = f"/v1/nodes/{quote(name, safe='')}" if name else "/v1/nodes"
     if as_json:

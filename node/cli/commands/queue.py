@@ -28,7 +28,7 @@ COUNTERS = ("attempts", "succeeded", "run_ms", "core_ms", "memory_mib_s", "charg
 def queue() -> Any:
     """Show the jobs that wait, best rank first, as the queue leader keeps them.
 
-    STARTS is when a job's reservation begins, by the time limits of what runs, or `scheduler.estimate_s`
+    STARTS is when a job's reservation begins, by the time limits of running tasks, or `scheduler.estimate_s`
     where it has none; only the first in the queue have one.
     """
     return connect.agents().get("/v1/queue", asked=1).json()
@@ -132,7 +132,7 @@ def _live(print_once: Callable[[], None]) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, with whole milliseconds.")
 @connect.asks_node
 def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
-    """Say who used what: attempts that ended, what they reserved and what they used, added up by day, user ..."""
+    """Show the resources that ended attempts reserved and used, added up by day, user, account or job."""
     chosen = keys.split(",")
     unknown = next((key for key in chosen if key not in KEYS), None)
     if unknown is not None:

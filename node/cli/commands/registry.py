@@ -45,7 +45,7 @@ def _how(command: Any) -> Any:
 @_how
 @connect.asks_node
 def allow(host: str, **how: Any) -> None:
-    """Let every node pull images from a registry, or change how it is called; what is not given stays."""
+    """Let every node pull images from a registry, or change how it is called; options not given stay."""
     _put(host, _order(**how))
 
 
@@ -116,7 +116,7 @@ def list_registries() -> Any:
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST[:PORT]...")
 @connect.asks_node
 def remove(hosts: tuple[str, ...]) -> None:
-    """Pull nothing more from registries, and forget who we were there. Images that are here stay."""
+    """Pull nothing more from registries, and forget the logins there. Images that are here stay."""
     agents = connect.agents()
     for host in hosts:
         agents.delete(_path(host))

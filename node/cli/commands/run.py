@@ -38,7 +38,7 @@ CODE_MAX = 255
 @click.option("--tty", "-t", is_flag=True, help="Give the command a terminal.")
 @connect.asks_node
 def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **given: Any) -> None:
-    """Run a job and stay with it: what its tasks write comes here, and the exit code is theirs.
+    """Run a job and stay with it: its tasks' output comes here, and the exit code is theirs.
 
     With several tasks every line names its task, and the exit code is the highest. A task that a signal ended counts
     as 128 and the signal's number, one that never ran as 1. Ctrl-C cancels the job, as does a reader who goes away.

@@ -86,10 +86,10 @@ def _step(name: str, text: str, help_text: str) -> None:
         for_each(names, tell)
 
 
-_step("pause", "Start no further runs.", "Start no further runs of schedules; what runs goes on.")
+_step("pause", "Start no further runs.", "Start no further runs of schedules; running jobs go on.")
 _step("resume", "Go on after a pause.", "Let schedules go on. Moments that passed meanwhile are not made up for.")
 _step("run", "Run once now.", "Run schedules once now, beside their times; print the jobs' ids.")
-_step("rm", "Forget schedules.", "Forget schedules; what runs goes on.")
+_step("rm", "Forget schedules.", "Forget schedules; running jobs go on.")
 
 
 def create(

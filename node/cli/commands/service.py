@@ -181,9 +181,9 @@ def deploy(
     """Start a service, or have it run something else: everything after `--` is the command, options are `submit`'s.
 
     Returns when all instances are healthy. New ones start before old ones end; if they don't get well, the service goes
-    back by itself, and the exit code is 1. What `--publish 8088:8080` publishes is reached at port 8088 of every node.
+    back by itself, and the exit code is 1. With `--publish 8088:8080` it is reached at port 8088 of every node.
 
-    What is not said stays as it was: command, image, each option, each variable of the environment. A file says all.
+    Command, image, each option and each variable stay as they were unless given. A file describes the whole service.
 
     \b
     fofoca service deploy web --image busybox --replicas 3 --publish 8088:8080 -- httpd -f -p 8080
@@ -359,7 +359,7 @@ def rollback(name: str, version: int | None, detach: bool, as_json: bool, owner:
 @owner_option
 @connect.asks_node
 def remove(names: tuple[str, ...], owner: str | None) -> None:
-    """End all instances of services, and forget the services. One that is not there keeps no other."""
+    """End all instances of services, and forget the services. An unknown name does not stop the rest."""
     agents = connect.agents()
     for_each(names, lambda name: agents.delete(_path(name, owner)))
 

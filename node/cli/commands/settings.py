@@ -87,8 +87,8 @@ def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
 @click.argument("file", type=click.File(encoding="utf-8"), metavar="FILE.json")
 @connect.asks_node
 def load_settings(file: Any) -> None:
-    """Set all that a file has, as `settings show --json` and `fofoca sim site` write it. What it does not name stays
-    as it is."""
+    """Set all that a file has, as `settings show --json` and `fofoca sim site` write it. Other settings stay as they
+    are."""
     expected = f"{file.name}: expected a list, as `fofoca settings show --json` prints it"
     try:
         entries = json.load(file)
@@ -104,14 +104,14 @@ def load_settings(file: Any) -> None:
 @click.argument("name", type=SETTING, metavar="KIND/NAME")
 @connect.asks_node
 def remove_setting(name: str) -> None:
-    """Remove one setting. What was taken under it stays as it was taken."""
+    """Remove one setting. Jobs that were taken under it don't change."""
     connect.agents().delete(f"/v1/settings/{_path(name)}")
 
 
 @click.command()
 @click.argument("name")
 @click.option("--nodes", required=True, metavar="NODE,...", help="Which nodes.")
-@click.option("--user", "users", multiple=True, metavar="NAME", help="For whom; may be given several times.")
+@click.option("--user", "users", multiple=True, metavar="NAME", help="For which user; may be given several times.")
 @click.option("--account", "accounts", multiple=True, metavar="NAME", help="For which account.")
 @click.option(
     "--start", default="now+0s", metavar="WHEN", help="From when: now+1h, 16:30, 2027-01-31T16:30. [default: now]"

@@ -16,7 +16,11 @@ from node.cli.options import job
 @click.option("--json", "as_json", is_flag=True, help='Print {"id", "home"} instead of the id alone.')
 @click.option("--every", metavar="TIMES", help="Run it again and again: 10m, day@03:00, '0 3 * * *'.")
 @click.option("--timezone", metavar="ZONE", help="Whose clock --every means: America/Sao_Paulo.  [default: yours]")
-@click.option("--overlap", type=click.Choice(["skip", "queue", "replace"]), help="What a run does while one goes.")
+@click.option(
+    "--overlap",
+    type=click.Choice(["skip", "queue", "replace"]),
+    help="For a run that is due while the last still goes.",
+)
 @click.option("--missed", type=click.Choice(["last", "none"]), help="What to make up for after an outage.")
 @connect.asks_node
 def submit(

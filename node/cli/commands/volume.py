@@ -52,7 +52,7 @@ def remove(names: tuple[str, ...], owner: str | None, lost: bool) -> None:
         connect.agents().delete(f"/v1/volumes/{quote(name, safe='')}?{query}")
 
 
-IMAGE = click.option("--image", default="busybox", show_default=True, help="What opens it: any image with `sleep`.")
+IMAGE = click.option("--image", default="busybox", show_default=True, help="The image that opens it: any with `sleep`.")
 
 
 @volume.command("export", short_help="Write a volume to standard output, as a tar.")

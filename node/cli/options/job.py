@@ -16,7 +16,7 @@ DASHES = "after --"
 COMMON = "Options"
 """The heading of those that most people need."""
 APART = (
-    click.option("--args", is_flag=True, help="What follows -- goes to the image's own entrypoint."),
+    click.option("--args", is_flag=True, help="Words after -- go to the image's own entrypoint."),
     click.option("--export", metavar="NAMES", help="Variables of a script: ALL, NONE, A,B=1.  [default: ALL]"),
     click.option("--strict", is_flag=True, help="Refuse the job, with exit code 2, where a warning would be told."),
 )

@@ -61,7 +61,9 @@ BOTH = ("seed", "failures")
 @click.option("--faster", default=1.0, show_default=True, type=float, metavar="N",
               help="With --homes: the agents see the trace with its times divided by N.")  # fmt: skip
 @click.option("--nodes", metavar="NODES.csv", help="Replay on a list of nodes: sn,cpu_milli,memory_mib,gpu,model.")
-@click.option("--pods", metavar="PODS.csv", help="What arrives there: cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec.")
+@click.option(
+    "--pods", metavar="PODS.csv", help="The pods that arrive: cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec."
+)
 @click.option(
     "--cluster", metavar="CLUSTER.toml", help="The nodes as node types with counts: for TRACE, or instead of --nodes."
 )

@@ -27,9 +27,9 @@ AMPLE = 1000
 @click.command(short_help="Find the fewest nodes that meet a target.")
 @click.argument("trace", required=False, metavar="[TRACE]")
 @click.option("--target", "targets", multiple=True, required=True, metavar="FIGURE<VALUE",
-              help="What must hold, such as 'p95_wait<10m' or 'refused<0.1%'; may be repeated.")  # fmt: skip
+              help="A goal, such as 'p95_wait<10m' or 'refused<0.1%'; may be repeated.")  # fmt: skip
 @click.option("--node-type", "types", multiple=True, metavar="NAME:KEY=VALUE,...",
-              help="What can be had: big:cpu=64,memory=256G,price=3.2 (also gpus, model); may be repeated. "
+              help="A type on offer: big:cpu=64,memory=256G,price=3.2 (also gpus, model); may be repeated. "
               "[default: nodes of one processor]")  # fmt: skip
 @click.option("--policy", default=None, metavar="NAME", help="As for `sim run`.  [default: easy, best-fit]")
 @settings_option

@@ -39,7 +39,7 @@ SHOWN = {
 @click.option("--nodes", default="100%", show_default=True, metavar="PERCENT,...", help="How much of the cluster.")
 @click.option("--overcommit", default="1", show_default=True, metavar="RATIO,...",
               help="Promise this many times what nodes have: 1.5, or CPU:MEMORY.")  # fmt: skip
-@click.option("--usage", metavar="FILE.csv|mean=0.4,...", help="What tasks use of what they asked for.")
+@click.option("--usage", metavar="FILE.csv|mean=0.4,...", help="The share of their requests that tasks use.")
 @click.option("--mapping", metavar="MAPPING.toml", help="Which columns of a CSV mean what; see docs/traces.md.")
 @click.option("--resamples", type=click.IntRange(0, 1000), default=0, show_default=True,
               help="Inputs drawn from the trace, day by day, beside the trace itself.")  # fmt: skip

@@ -33,10 +33,12 @@ SOON_S = 10.0
 @click.option("--snapshot", "file", metavar="FILE.json", help="Start from this copy. [default: a fresh one]")
 @click.option("--drain", "drains", multiple=True, metavar="NODE[:TIME]",
               help="Drain a node: services go now, batch tasks after TIME, or end by themselves.")  # fmt: skip
-@click.option("--remove", "removed", multiple=True, metavar="NODE", help="Lose a node with what runs there.")
+@click.option("--remove", "removed", multiple=True, metavar="NODE", help="Lose a node with its tasks.")
 @click.option("--add", "added", multiple=True, metavar="COUNTxTYPE",
               help="Add nodes: 4xbig of a --node-type or of a --cluster's, or 4xn3 for more like node n3.")  # fmt: skip
-@click.option("--node-type", "types", multiple=True, metavar="NAME:cpu=64,memory=256G", help="What --add may name.")
+@click.option(
+    "--node-type", "types", multiple=True, metavar="NAME:cpu=64,memory=256G", help="A type that --add may name."
+)
 @click.option("--cluster", metavar="CLUSTER.toml", help="A cluster file whose types --add may name.")
 @click.option("--ratio", "ratios", multiple=True, metavar="cpu=1.5|memory=2", help="Permit so much overcommit.")
 @click.option("--job", "job_files", multiple=True, metavar="FILE", help="Submit these jobs too: as POST /v1/jobs has "

@@ -27,8 +27,8 @@ from node.cli.exit_codes import INTERRUPTED, TASK_FAILED, CommandError
               help="Our timing, or memberlist's defaults for a local network.")  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def gossip(nodes: int, seed: int, delay_ms: float, as_json: bool, **script: Any) -> None:
-    """Run gossip on many nodes, and say how fast news and failures are known, who was wrongly declared dead, and what
-    it cost. The same options give the same report, byte for byte.
+    """Run gossip on many nodes, and say how fast news and failures are known, which nodes were wrongly declared dead,
+    and the cost. The same options give the same report, byte for byte.
     """
     from sim.gossip.run import format_report, run_gossip
 
@@ -48,7 +48,7 @@ def gossip(nodes: int, seed: int, delay_ms: float, as_json: bool, **script: Any)
 @click.option("--jobs", type=click.IntRange(1, 100_000), help="How many jobs. [default: drawn]")
 @click.option("--seed", type=int, default=1, show_default=True, help="Everything random comes from it.")
 @click.option("--seeds", type=click.IntRange(1), default=1, show_default=True, help="Run so many seeds.")
-@click.option("--gossip", is_flag=True, help="Let real gossip tell who is alive, not a model of it.")
+@click.option("--gossip", is_flag=True, help="Let real gossip tell of lost nodes, not a model of it.")
 @click.option("--trace", is_flag=True, help="Print every event.")
 @click.option("--shrink", "shrinks", is_flag=True, help="Cut a broken seed down to few steps, and tell them.")
 def world(

@@ -1,0 +1,37 @@
+"""The part of the manual's wording that a program can check. Generated pages are mended in their help texts."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+UNCHECKED = ("slurm.md", "upgrading.md")
+PAGES = [page for page in (*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")) if page.name not in UNCHECKED]
+NO_PROSE = re.compile(r"^```.*?^```|^(?:    |- `[^`\n]*`$)[^\n]*", re.MULTILINE | re.DOTALL)
+"""Blocks of code, and the messages that docs/messages.md lists."""
+QUOTED = re.compile(r"`[^`]*`|'\w+;[\w;]+'")
+END = re.compile(r"(?<=[.?!])[*)]*\s|\||\n\n|\n\s*(?:-|\d+\.) ")
+NAMELESS = re.compile(r"(?<![\w-])(?:whoever|somebody|(?:for|to|of|meanwhile) who|he|him|his)(?![\w-])", re.IGNORECASE)
+
+
+def sentences() -> Iterator[tuple[str, str]]:
+    """Every sentence with its page; a table's cell ends one."""
+    for page in PAGES:
+        for sentence in END.split(QUOTED.sub("CODE", NO_PROSE.sub("", page.read_text()))):
+            yield page.name, " ".join(sentence.split())
+
+
+def test_no_sentence_puts_three_facts_between_semicolons() -> None:
+    assert not [each for each in sentences() if each[1].count(";") > 1]
+
+
+def test_people_and_things_are_called_by_their_names() -> None:
+    """A user, a task or a node is not `whoever`, `somebody` or `he`."""
+    assert not [each for each in sentences() if NAMELESS.search(each[1])]
+
+
+def test_no_column_is_headed_what_or_who() -> None:
+    heads = ((page.name, head) for page in PAGES for head in re.findall(r"(?m)^(\|.*)\n\|---", page.read_text()))
+    assert not [each for each in heads if re.search(r"(?i)\| (?:what|who)\b", each[1])]
