@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
 @click.command(short_help="Replay a Slurm site's weeks, with one change each.")
 @click.argument("conf", metavar="SLURM.CONF")
-@click.option("--sacct", "dump", metavar="DUMP", help="`sacct`'s output of some weeks: played as they were, and "
+@click.option("--sacct", "dump", metavar="DUMP", help="Some weeks of `sacct`: played as they were, and "
               "with one change each.")  # fmt: skip
-@click.option("--assoc", metavar="FILE", help="The output of `sacctmgr --parsable2 show associations`: accounts, shares "
+@click.option("--assoc", metavar="FILE", help="Output of `sacctmgr --parsable2 show associations`: accounts, shares "
               "and limits.")  # fmt: skip
 @click.option("-o", "--output", metavar="FOLDER", default=".", show_default=True,
               help="Where cluster.toml and settings.json go, for `sim run` and `settings load`.")  # fmt: skip
