@@ -10,7 +10,6 @@ from __future__ import annotations
 import random
 import secrets
 import time
-from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
@@ -30,6 +29,7 @@ from node.machine.members import Members
 from node.peers.gossip import GossipService
 from node.peers.gossip_identity import GossipIdentity
 from node.rhythm import rest
+from scheduler.core.clock import format_time
 from scheduler.core.records import (
     ALLOCATIONS,
     JOBS,
@@ -103,7 +103,7 @@ async def check_name(config: AgentConfig, gossip: GossipService, other_name: str
         return "other nodes know of newer jobs of this node than its ledger does"
     if known.boot_epoch <= (last_boot if former == config.node_name else 0):
         return ""
-    when = datetime.fromtimestamp(known.boot_epoch, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    when = format_time(known.boot_epoch)
     return f"other nodes know of a start of this node on {when}, and its ledger does not"
 
 

@@ -20,11 +20,11 @@ from node.config.sections import SecuritySection as SecuritySettings
 from node.errors import DiskFull, InvalidConfig, NodeError
 from node.host.staged_mounts import scratch_obstacle
 from node.host.volumes import SHARED_HOMES, VolumeRoot, read_roots
-from node.notation.quantities import format_size
 from node.runtime.spec import Feature, FileMounts, Privileges, VolumeMount
 from scheduler.model.spec.files import OWN
 from scheduler.model.spec.security import CAPABILITIES_DEFAULT, capabilities
 from scheduler.model.task import Allocation
+from scheduler.model.wording import format_size
 from scheduler.placement.requirements import PROCESSES
 
 PROFILE_BYTES_MAX = 256 << 10

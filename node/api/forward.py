@@ -29,8 +29,8 @@ from node.security.tokens import Principal
 from scheduler.model.errors import ForeignJob, UnknownJob
 from scheduler.model.job import JobSpec
 from scheduler.model.job_id import home_number
-from scheduler.model.nearest import did_you_mean
 from scheduler.model.ranges import Ranges
+from scheduler.model.wording import did_you_mean
 from scheduler.views import JobView
 
 METHOD = "http"

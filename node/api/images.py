@@ -24,8 +24,8 @@ from node.errors import NotFound
 from node.images.build import BuildRequest, read_order
 from node.images.reference import is_digest, parse_image_name
 from node.images.store import Image
-from scheduler.model.nearest import did_you_mean
 from scheduler.model.notice import NoticeKind
+from scheduler.model.wording import did_you_mean
 
 PATH = "/v1/images"
 PRUNE_TIMEOUT_S = 20.0

@@ -19,7 +19,7 @@ from node.errors import InvalidValue, NotFound, NotNow, shorten
 from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage
 from scheduler.job_list import JobFilter
 from scheduler.model.job import State
-from scheduler.model.nearest import did_you_mean
+from scheduler.model.wording import did_you_mean
 from scheduler.snapshot import JOBS_PER_PAGE_MAX, NodeSnapshot
 
 NAMED_MAX = 5

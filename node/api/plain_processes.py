@@ -9,6 +9,7 @@ from node.config.sections import split_address
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode
 from scheduler.model.spec.user import HOST_IMAGE
+from scheduler.model.wording import first_of
 from scheduler.placement.requirements import PLAIN_PROCESSES, RUNTIME, STAND_IN
 
 NAMED_MAX = 5
@@ -30,8 +31,7 @@ def ignored_image(services: Services, spec: JobSpec, nodes: Iterable[str]) -> li
     plain = sorted(name for name in set(nodes) if has_no_containers(services, name)) if _has_image(spec) else []
     if not plain:
         return []
-    more = f" and {len(plain) - NAMED_MAX} more" if len(plain) > NAMED_MAX else ""
-    return [str(_ignored(spec, f"{', '.join(plain[:NAMED_MAX])}{more} {'has' if len(plain) == 1 else 'have'}"))]
+    return [str(_ignored(spec, f"{first_of(plain, NAMED_MAX)} {'has' if len(plain) == 1 else 'have'}"))]
 
 
 def has_no_containers(services: Services, name: str) -> bool:

@@ -27,6 +27,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.job_warning import JobWarning
 from scheduler.model.service import REPLICAS_MAX, InstanceView, ServiceView, service_key
+from scheduler.model.wording import first_of
 from scheduler.services.projects import project_of
 from scheduler.settings.privilege import as_users_may
 
@@ -209,7 +210,7 @@ def _key(context: RequestContext, image: str = "") -> str:
     owner, name = named(context)
     meant = [name] if context.forwarded else context.services.services.machine.service_names_meant(owner, name, image)
     if len(meant) > 1:
-        raise InvalidValue("name", name, f"expected one with its project: {', '.join(meant[:NAMED_MAX])}")
+        raise InvalidValue("name", name, f"expected one with its project: {first_of(meant, NAMED_MAX)}")
     return service_key(owner, *(meant or [name]))
 
 

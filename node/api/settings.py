@@ -14,9 +14,9 @@ from node.errors import InvalidValue, NotFound
 from node.volumes import rooms
 from node.volumes.rooms import VolumeRoom
 from scheduler.model import settings
-from scheduler.model.nearest import did_you_mean
 from scheduler.model.notice import NoticeKind
 from scheduler.model.settings import AnySetting, Partition, Setting
+from scheduler.model.wording import did_you_mean
 
 KINDS: dict[str, type[Setting]] = {**settings.KINDS, rooms.KIND: VolumeRoom}
 NODE_LIST_LENGTH_MAX = 65_536

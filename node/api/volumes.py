@@ -11,7 +11,7 @@ from node.api.parameters import OWNER, Parameter
 from node.api.request import RequestContext
 from node.api.routes import MISSING, route
 from node.errors import NotFound, NotNow
-from scheduler.model.nearest import did_you_mean
+from scheduler.model.wording import did_you_mean, first_of
 
 if TYPE_CHECKING:
     from node.volumes.book import OwnVolume
@@ -68,7 +68,7 @@ async def remove(context: RequestContext) -> VolumeDocument:
     async def delete() -> VolumeDocument:
         document = _document(context, known)
         if document.used_by:
-            raise NotNow(f"the volume {name} is used by {', '.join(document.used_by[:5])}")
+            raise NotNow(f"the volume {name} is used by {first_of(document.used_by, 5)}")
         await volumes.remove(owner, name)
         return document
 

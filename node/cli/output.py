@@ -106,7 +106,7 @@ def coloured(cell: str) -> str:
 
 def cores(milli: int) -> str:
     """`250m`, `1.5`, `16`."""
-    return f"{milli}m" if 0 < milli < 1000 else f"{milli / 1000:g}"
+    return f"{milli}m" if 0 < milli < 1000 else f"{milli / 1000:.12g}"
 
 
 def size(count: int) -> str:

@@ -41,7 +41,7 @@ from node.images.stack import ImageStack
 from node.images.store import Image, ImageStore
 from node.peers.rpc import Peers, of_all
 from node.peers.shared_map import MapExchange
-from scheduler.model.nearest import did_you_mean
+from scheduler.model.wording import did_you_mean
 from scheduler.placement.image_locality import encode as holdings
 
 TELL_TIMEOUT_S = 2.0

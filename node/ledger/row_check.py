@@ -36,6 +36,7 @@ from scheduler.model.service import ServiceEntry
 from scheduler.model.settings import SettingEntry
 from scheduler.model.site import SiteRecord
 from scheduler.model.task import TaskRecord
+from scheduler.model.wording import first_of
 
 AGENT_TABLE = "agent"
 NUMBER_KEY, LONG_NUMBER_KEY = "number", "long_number"
@@ -79,9 +80,8 @@ class BadRow(NamedTuple):
 def check_rows(rows: Content, where: str) -> None:
     """Raise LedgerCorrupt that names the rows which can't be read; `where` they are."""
     if bad := list(find_bad_rows(rows)):
-        named = ", ".join(f"{row.table}/{row.key} ({row.why})" for row in bad[:ROWS_NAMED_MAX])
-        more = f" and {len(bad) - ROWS_NAMED_MAX} more" if len(bad) > ROWS_NAMED_MAX else ""
-        raise LedgerCorrupt(f"{where} is damaged: rows can't be read: {named}{more}; {GO_ON}")
+        named = first_of([f"{row.table}/{row.key} ({row.why})" for row in bad], ROWS_NAMED_MAX)
+        raise LedgerCorrupt(f"{where} is damaged: rows can't be read: {named}; {GO_ON}")
 
 
 def find_bad_rows(rows: Content) -> Iterator[BadRow]:

@@ -69,9 +69,6 @@ class AddressPool:
         self._taken = set(self._held.values()) | {int(range_.network[1])}
         self._next = max((*self._held.values(), *self._resting), default=int(range_.network[1])) + 1
 
-    def holders(self) -> dict[str, str]:
-        return {name: str(IPv4Address(address)) for name, address in self._held.items()}
-
     def take(self, name: str, now_s: float) -> str:
         """Return the name's address, the same again for one that has it; raises NetworkError when none is free."""
         if name not in self._held:

@@ -1,4 +1,4 @@
-"""Parses and formats amounts: `250m` and `1.5` cores, `64M` bytes, `60s`, `1h30m`, `5 min`, `01:30:00`.
+"""Parses amounts: `250m` and `1.5` cores, `64M` bytes, `60s`, `1h30m`, `5 min`, `01:30:00`.
 
 Sizes count in powers of 1024, with or without the `i` (`64M` = `64Mi` = 67,108,864 bytes). All parsing is exact
 (fractions, no floats), so that what a user wrote and what admission reserves never differ by rounding.
@@ -75,36 +75,6 @@ def parse_duration(text: str, field: str = "time") -> float:
     if seconds > DURATION_S_MAX:
         raise InvalidValue(field, text, EXPECTED_DURATION + ", ten years at most")
     return float(seconds)
-
-
-def format_cpu(cpu_milli: int) -> str:
-    """Return cores the short way: `250m`, `1`, `1.5`."""
-    if 0 < abs(cpu_milli) < 1000:
-        return f"{cpu_milli}m"
-    return f"{cpu_milli / 1000:.3f}".rstrip("0").rstrip(".")
-
-
-def format_size(size_bytes: int) -> str:
-    """Return a size with one decimal at most: `64M`, `1.5G`; for reading, not for parsing back."""
-    size = float(size_bytes)
-    for unit in ("", "K", "M", "G", "T"):
-        if abs(size) < 1024:
-            return f"{size:.1f}".removesuffix(".0") + unit
-        size /= 1024
-    return f"{size:.1f}".removesuffix(".0") + "P"
-
-
-def format_duration(seconds: float) -> str:
-    """Return a time in its two largest units: `500ms`, `12.3s`, `5m`, `1h30m`, `2d4h`."""
-    if seconds < 1:
-        return f"{round(seconds * 1000)}ms"
-    if seconds < 60:
-        return f"{seconds:.1f}".removesuffix(".0") + "s"
-    for unit, length, small_unit, small_length in (("d", 86_400, "h", 3600), ("h", 3600, "m", 60), ("m", 60, "s", 1)):
-        if seconds >= length:
-            large, small = divmod(int(seconds) // small_length, length // small_length)
-            return f"{large}{unit}" + (f"{small}{small_unit}" if small else "")
-    raise AssertionError(seconds)
 
 
 def format_elapsed(seconds: float) -> str:

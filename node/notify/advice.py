@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from node.notation.quantities import format_duration, format_size
+from scheduler.model.wording import format_duration, format_size
 
 MEMORY_SPARED_MIN = 256 << 20
 SPARE = 1.25

@@ -7,9 +7,10 @@ from collections.abc import Mapping
 from html import escape
 from typing import Any
 
-from node.notation.quantities import format_duration, format_elapsed, format_size
+from node.notation.quantities import format_elapsed
 from node.notify.advice import advice, use_of
 from scheduler.model.spec.notify import Occasion
+from scheduler.model.wording import first_of, format_duration, format_size
 
 WORDS = {Occasion.BEGIN: "Began", Occasion.END: "Ended", Occasion.FAIL: "Failed", Occasion.REQUEUE: "Requeued"}
 STATES = {"succeeded": "COMPLETED", "failed": "FAILED", "cancelled": "CANCELLED", "lost": "NODE_FAIL"}
@@ -33,7 +34,7 @@ def lines(job: Mapping[str, Any]) -> list[str]:
     """Return the text below the subject: where the job ran, what it used, and what to ask for next time."""
     use = use_of(job.get("listed", ()))
     nodes = list(dict.fromkeys(task["node"] for task in job.get("listed", ()) if task.get("node")))
-    texts = [f"on {', '.join(nodes[:20])}"] if nodes else []
+    texts = [f"on {first_of(nodes, 20)}"] if nodes else []
     if use is not None:
         ran, busy = map(format_duration, (use.longest_s, use.cpu_s))
         texts.append(f"ran {ran}, used {busy} of CPU and {format_size(use.peak_bytes)} of memory")

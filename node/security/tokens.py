@@ -102,13 +102,8 @@ class Tokens:
         payload = msgspec.msgpack.encode(_Payload(check_user_name(name), check_role(role), issued, expires))
         return f"{PREFIX}.{_text(payload)}.{_text(mac_of(self._keys[0], payload))}"
 
-    def verify(self, token: str, now_unix_s: float) -> Principal:
-        """Return the principal of a token. Raises MalformedToken, ForgedToken, ExpiredToken."""
-        claims = self.read(token, now_unix_s)
-        return Principal(claims.name, claims.role, token=claims.id)
-
     def read(self, token: str, now_unix_s: float) -> Claims:
-        """Return the claims of a token; raises as `verify` does."""
+        """Return the claims of a token. Raises MalformedToken, ForgedToken, ExpiredToken."""
         payload, mac = _split(token)
         if not any(hmac.compare_digest(mac, mac_of(key, payload)) for key in self._keys):
             raise ForgedToken("the token was not signed under this cluster's key; ask an administrator for one")

@@ -22,6 +22,7 @@ from scheduler.model.messages import BATCH_MAX, Evict
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.report import NO_REASON, REASON_CHARS_MAX
 from scheduler.model.task import Allocation, AllocationId
+from scheduler.model.wording import first_of
 
 DRAIN_KEY = "accepting"
 HOMES_TOLD_MAX = 3
@@ -111,8 +112,7 @@ class DrainState(NodePart):
         if not away:
             return ""
         count, names = sum(away.values()), sorted(away)
-        more = f" and {len(names) - HOMES_TOLD_MAX} more" if len(names) > HOMES_TOLD_MAX else ""
-        told = ", ".join(names[:HOMES_TOLD_MAX]) + more
+        told = first_of(names, HOMES_TOLD_MAX)
         whose = f"{'its home is' if count == 1 else 'their homes are' if len(names) > 1 else 'their home is'} away"
         return f"{count} task{'s' * (count != 1)} can't leave: {whose}: {told}"
 

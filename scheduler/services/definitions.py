@@ -34,11 +34,11 @@ from scheduler.model.messages import (
     ServicesKnown,
     ServiceTold,
 )
-from scheduler.model.nearest import did_you_mean
 from scheduler.model.options import OPTIONS
 from scheduler.model.resources import Resources
 from scheduler.model.schedule import ScheduleEntry
 from scheduler.model.service import Service, ServiceEntry
+from scheduler.model.wording import did_you_mean
 from scheduler.placement.requirements import VERSION
 from scheduler.settings.shared import Part, Shared
 from scheduler.sites.rendezvous import rendezvous_choice

@@ -20,6 +20,7 @@ from scheduler.model.resources import WHOLE, WHOLE_NODE
 from scheduler.model.settings import EVERYONE, Account, Licence, Partition, Reservation, User
 from scheduler.model.spec.part import require
 from scheduler.model.spec.queueing import ALL_NODES
+from scheduler.model.wording import format_duration
 from scheduler.placement.requirements import requirements
 from scheduler.settings.quotas import charged_account
 from scheduler.settings.store import ClusterSettings
@@ -209,11 +210,9 @@ class JobPolicy:
         """Say why a reservation that begins in `left_s` is in a job's way, and which time limit would avoid it."""
         why = "its time limit reaches into that"
         if spec.time_limit_s is None:
-            why = f"without a time limit it is taken to run for {self._config.estimate_s / 3600:.3g} h"
-        hours, minutes = divmod(int(left_s // 60) - 1, 60)  # a minute for reading and typing
-        if (hours, minutes) <= (0, 0):
-            return why
-        return f"{why}, and a limit of {f'{hours}h' * (hours > 0)}{minutes}m would end before it"
+            why = f"without a time limit it is taken to run for {format_duration(self._config.estimate_s)}"
+        limit_s = (left_s // 60 - 1) * 60  # a minute for reading and typing
+        return f"{why}, and a limit of {format_duration(limit_s)} would end before it" if limit_s > 0 else why
 
     def reservations_in_way(self, spec: JobSpec, now: float) -> tuple[str, ...]:
         """Return the names of others' reservations that a job which starts now would run into."""

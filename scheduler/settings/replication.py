@@ -15,9 +15,9 @@ from scheduler.model.actions import Publish
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import SetSetting
 from scheduler.model.messages import SettingsSync
-from scheduler.model.nearest import did_you_mean
 from scheduler.model.notice import Notice, NoticeKind, phrase
 from scheduler.model.settings import AnySetting, Reservation, SettingEntry
+from scheduler.model.wording import did_you_mean
 from scheduler.settings.shared import Part, Shared
 
 GOSSIP_KEY = "settings"

@@ -36,8 +36,8 @@ def test_a_token_is_for_every_role_there_is(fofoca: Callable[..., Any], tmp_path
     for role in Role:
         for whom in (("ana",), ("--user", "ana")):
             token = fofoca("token", "create", *whom, "--role", role.value, "--key", str(tmp_path / "key")).out.strip()
-            principal = Tokens(read_keys(tmp_path / "key").primary).verify(token, time.time())
-            assert (principal.name, principal.role) == ("ana", role)
+            claims = Tokens(read_keys(tmp_path / "key").primary).read(token, time.time())
+            assert (claims.name, claims.role) == ("ana", role)
     for whom in ((), ("ana", "--user", "ben")):
         assert fofoca("token", "create", *whom, "--key", str(tmp_path / "key")).code == 2
 

@@ -133,7 +133,7 @@ class Census:
             with suppress(OSError):  # another test's, just gone
                 if path.read_text().startswith(str(self.runtime._root)):
                     left.append(f"loop device {path}")
-        left += [f"address {address}" for address in self.pool.holders().values()]
+        left += [f"address of {name}" for name in self.pool._held]
         left += [f"child {pid}" for pid in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()]
         return left
 

@@ -15,6 +15,7 @@ from node.runtime.errors import EnterError
 from node.runtime.protocol import Entrance
 from node.sites.probe import wait_until_ready
 from scheduler.model.spec.health import Health, HttpCheck
+from tests.end_to_end.agents import runs
 from tests.runtime.fake_runtime import FakeRuntime
 
 LOOPBACK = "127.0.0.1"
@@ -58,15 +59,8 @@ async def test_a_command_that_takes_too_long_is_killed_with_all_below_it(tmp_pat
     for name in ("a", "b"):
         pid = int((tmp_path / name).read_text())
         with trio.fail_after(30):
-            while _alive(pid):
+            while runs(pid):
                 await trio.sleep(0.02)
-
-
-def _alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from node.images import build
 from node.images.build import BuildRequest
 from node.images.errors import ArchiveError, ImageError
 from node.images.store import Image, ImageStore
+from tests.end_to_end.agents import runs
 
 ORDER = BuildRequest("bookworm", ("curl", "g++"), "minbase")
 Play = Callable[[str], None]
@@ -97,15 +98,8 @@ async def test_a_build_that_takes_too_long_is_stopped_with_all_it_started(tmp_pa
         await built(tmp_path, settings=SimpleNamespace(build_mirror=None, build_timeout_s=2, disk_bytes_max=1 << 36))
     child = int((tmp_path / "child").read_text())
     await trio.sleep(0.05)
-    assert not _runs(child)
+    assert not runs(child)
     assert leftovers(tmp_path) == []
-
-
-def _runs(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in ("Z", "X")
-    except OSError:
-        return False
 
 
 async def test_a_client_that_goes_away_ends_the_build(tmp_path: Path, play: Play) -> None:

@@ -78,7 +78,7 @@ def test_a_lab_goes_on_after_its_keys_were_changed() -> None:
     assert before is not None
     assert after is not None
     assert after.nodes == before.nodes
-    assert Tokens(read_keys(layout.key_path()).primary).verify(after.token, time.time()).admin
+    assert Tokens(read_keys(layout.key_path()).primary).read(after.token, time.time()).role == "admin"
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"nodes": 3}', '{"nodes": [], "unknown": 1}'])

@@ -8,8 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from node.cli.output import cores
 from node.errors import InvalidValue
-from node.notation.quantities import format_cpu, format_duration, format_size, parse_cpu, parse_duration, parse_size
+from node.notation.quantities import parse_cpu, parse_duration, parse_size
+from scheduler.model.wording import first_of, format_duration, format_size
 
 
 @pytest.mark.parametrize(
@@ -93,7 +95,7 @@ def test_any_text_is_a_quantity_or_refused(text):
 
 @given(st.integers(1, 10**9))
 def test_cores_are_written_as_they_are_read(milli):
-    assert parse_cpu(format_cpu(milli)) == milli
+    assert parse_cpu(cores(milli)) == milli
 
 
 @given(st.integers(1, 10**15))
@@ -107,7 +109,7 @@ def test_a_written_duration_is_near_the_real_one(seconds):
 
 
 def test_what_people_read_is_short():
-    assert [format_cpu(each) for each in (0, 250, 1000, 1500)] == ["0", "250m", "1", "1.5"]
+    assert [cores(each) for each in (0, 250, 1000, 1500)] == ["0", "250m", "1", "1.5"]
     assert [format_size(each) for each in (0, 512, 64 << 20, 3 << 29)] == ["0", "512", "64M", "1.5G"]
     assert [format_duration(each) for each in (0.5, 3, 12.34, 300, 5400, 187_200)] == [
         "500ms",
@@ -117,3 +119,7 @@ def test_what_people_read_is_short():
         "1h30m",
         "2d4h",
     ]
+
+
+def test_a_list_that_is_cut_says_how_many_are_left_out():
+    assert [first_of(["n1", "n2", "n3"], count) for count in (2, 3)] == ["n1, n2 and 1 more", "n1, n2, n3"]

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.errors import BadToken, ExpiredToken, ForgedToken, InvalidValue, MalformedToken
-from node.security.tokens import Principal, Role, Tokens, id_of, mac_of
+from node.security.tokens import Role, Tokens, id_of, mac_of
 
 KEY = bytes(range(32))
 NOW = 1_800_000_000.0
@@ -20,7 +20,8 @@ tokens = Tokens(KEY)
 @pytest.mark.parametrize("role", list(Role))
 def test_a_token_speaks_for_the_user_and_role_it_was_made_for(role):
     text = tokens.create("ana", role, NOW, lifetime_s=100)
-    assert tokens.verify(text, NOW) == Principal("ana", role)
+    claims = tokens.read(text, NOW)
+    assert (claims.name, claims.role) == ("ana", role)
     assert text.startswith("fof1.")
     assert text.isascii()
     assert not set(text) & set("+/= \n")
@@ -28,21 +29,21 @@ def test_a_token_speaks_for_the_user_and_role_it_was_made_for(role):
 
 def test_a_token_ends_with_its_time():
     text = tokens.create("ana", "user", NOW, lifetime_s=100)
-    assert tokens.verify(text, NOW + 99.9)
+    assert tokens.read(text, NOW + 99.9)
     with pytest.raises(ExpiredToken, match="expired"):
-        tokens.verify(text, NOW + 100)
+        tokens.read(text, NOW + 100)
 
 
 def test_a_token_from_the_future_is_not_taken_but_a_little_skew_is():
     text = tokens.create("ana", "user", NOW)
-    assert tokens.verify(text, NOW - 200)
+    assert tokens.read(text, NOW - 200)
     with pytest.raises(ExpiredToken, match="clock"):
-        tokens.verify(text, NOW - 1000)
+        tokens.read(text, NOW - 1000)
 
 
 def test_a_token_of_another_cluster_is_forged():
     with pytest.raises(ForgedToken):
-        tokens.verify(Tokens(bytes(32)).create("ana", "admin", NOW), NOW)
+        tokens.read(Tokens(bytes(32)).create("ana", "admin", NOW), NOW)
 
 
 def test_no_part_of_a_token_can_be_changed():
@@ -53,7 +54,7 @@ def test_no_part_of_a_token_can_be_changed():
     better = base64.urlsafe_b64encode(msgspec.msgpack.encode(claims)).rstrip(b"=").decode()
     for forged in (f"fof1.{better}.{mac}", f"fof1.{payload}.", f"fof1..{mac}", f"fof1.{payload}.{mac[:-4]}"):
         with pytest.raises(ForgedToken):
-            tokens.verify(forged, NOW)
+            tokens.read(forged, NOW)
 
 
 def test_what_is_signed_but_unknown_is_not_believed():
@@ -69,7 +70,7 @@ def test_what_is_signed_but_unknown_is_not_believed():
             ]
         )
         with pytest.raises(MalformedToken):
-            tokens.verify(text, NOW)
+            tokens.read(text, NOW)
 
 
 @pytest.mark.parametrize(
@@ -77,15 +78,15 @@ def test_what_is_signed_but_unknown_is_not_believed():
 )
 def test_what_is_no_token_is_malformed(text):
     with pytest.raises(BadToken):
-        tokens.verify(text, NOW)
+        tokens.read(text, NOW)
 
 
 @given(st.text(max_size=200))
 def test_any_text_that_was_never_signed_is_refused_as_a_bad_token(text):
     with pytest.raises(BadToken):
-        tokens.verify(text, NOW)
+        tokens.read(text, NOW)
     with pytest.raises(BadToken):
-        tokens.verify("fof1." + text, NOW)
+        tokens.read("fof1." + text, NOW)
 
 
 @pytest.mark.parametrize("name", ["", "-a", ".", "..", ".a", "a/b", "A", "a b", "a\n", "ä", "x" * 33, None, 3])
@@ -97,7 +98,7 @@ def test_names_that_could_be_paths_or_options_are_no_users(name):
 
 @pytest.mark.parametrize("name", ["a", "ana", "_x", "ana.maria-2", "0", "x" * 32])
 def test_ordinary_names_are_users(name):
-    assert tokens.verify(tokens.create(name, "user", NOW), NOW).name == name
+    assert tokens.read(tokens.create(name, "user", NOW), NOW).name == name
 
 
 def test_wrong_roles_and_lifetimes_are_named():
@@ -112,10 +113,10 @@ def test_a_token_is_good_under_every_key_of_the_ring_and_signed_under_the_first(
     old, new = KEY, bytes([7]) * 32
     before = Tokens(old).create("ana", "user", NOW)
     both = Tokens(new, old)
-    assert both.verify(before, NOW) == Principal("ana", Role.USER)
-    assert Tokens(new).verify(both.create("ana", "user", NOW), NOW).name == "ana"
+    assert both.read(before, NOW).name == "ana"
+    assert Tokens(new).read(both.create("ana", "user", NOW), NOW).name == "ana"
     with pytest.raises(ForgedToken):
-        Tokens(new).verify(before, NOW)
+        Tokens(new).read(before, NOW)
 
 
 def test_tokens_of_one_user_and_second_are_several() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -14,6 +13,8 @@ from node.cli import connect, output
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.own_config import config_option, own_config
 from node.cli.progress import counted
+from scheduler.core.clock import format_time
+from scheduler.model.wording import first_of
 
 if TYPE_CHECKING:
     from node.config.agent import AgentConfig
@@ -73,7 +74,7 @@ def restore(path: Path, config: Path | None) -> None:
             "`fofoca cluster protect --off` has each host keep its own"
         )
     back, former = replacement.restore(DataDirectory(settings.data_dir).ledger, path, settings.node_name)
-    when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(back.origin.unix_s)) if back.origin else "the backup"
+    when = format_time(back.origin.unix_s) if back.origin else "the backup"
     print(f"{settings.node_name} has its ledger of {when}: {_kept(back.rows)}. Start its agent now.")
     _tell_of(former)
 
@@ -132,8 +133,7 @@ def _is_damaged_in_etcd(settings: AgentConfig, path: Path, accept_loss: bool) ->
 def _tell_of_loss(report: Repair) -> None:
     print(f"can be kept: {_kept(report.rows)}")
     if report.lost:
-        more = f" and {len(report.lost) - LOST_SHOWN_MAX} more" if len(report.lost) > LOST_SHOWN_MAX else ""
-        print(f"can't be read: {', '.join(report.lost[:LOST_SHOWN_MAX])}{more}")
+        print(f"can't be read: {first_of(report.lost, LOST_SHOWN_MAX)}")
 
 
 def _tell_of(former: Path | None) -> None:

@@ -16,7 +16,7 @@ from node.cli.exit_codes import CommandError
 from node.cli.names import SETTING
 from node.client.api_client import Agents
 from node.notation.moments import read_moment
-from node.notation.quantities import format_cpu, parse_cpu, parse_duration, parse_size
+from node.notation.quantities import parse_cpu, parse_duration, parse_size
 from scheduler.core.clock import format_time
 
 LISTS = {"users": ",", "accounts": ",", "nodes": ",", "constraints": ";"}
@@ -210,7 +210,7 @@ def _shown(field: str, value: Any) -> str:
     if isinstance(value, list):
         text = LISTS.get(field, ",").join(map(str, value))
     elif field == "cpu_milli_max":
-        text = format_cpu(value)
+        text = output.cores(value)
     elif field.endswith("_bytes_max"):
         text = output.size(value)
     elif field in NAMES:
