@@ -246,10 +246,6 @@ class Queries:
         held = self.parts.executor.allocations().items()
         return {id_: each.frozen_for.job for id_, each in held if each.frozen_for is not None}
 
-    def validate(self, spec: JobSpec) -> None:
-        """Raise InvalidSpec unless the spec could be taken."""
-        validate(spec)
-
     def forecast(self, owner: str, spec: JobSpec, now: float) -> Forecast:
         """Return what would become of this job; raises InvalidSpec unless it could be taken of this owner."""
         unix_s = self.parts.clock.unix_s(now)
@@ -321,7 +317,7 @@ class Queries:
 
     def validate_for(self, owner: str, spec: JobSpec, unix_s: float) -> JobSpec:
         """Return the job as it would be queued; raises InvalidSpec unless it could be taken of this owner."""
-        self.validate(spec)
+        validate(spec)
         return self.parts.job_policy.apply(owner, spec, unix_s)
 
     @property

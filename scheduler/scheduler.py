@@ -1,21 +1,45 @@
 """One node's scheduler: home, queue leader and executing node behind one interface.
 
 Owns the one mutating entry, `handle(now, event) -> Outcome`: first make the changes durable, then carry out the
-actions. `dispatch.py` says which part handles what; each of the parts in `components.py` owns its own
-facts. Pure: no clock, no I/O; time is an argument, randomness a seed. An event that raises has changed nothing.
+actions. Two tables say which part (`components.py`) handles each event and each message; the parts enter their timers
+in a third (`core/timers.py`). Owns the order in which parts get an event, because one may need what another learnt from
+it; does not know what they do with it. Pure: no clock, no I/O; time is an argument, randomness a seed. An event that
+raises has changed nothing.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
 from scheduler.components import Components
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
-from scheduler.core.records import Rows, get_meta_number
-from scheduler.dispatch import Dispatcher
+from scheduler.core.records import SCHEDULES, SERVICES, Rows, get_meta_number
+from scheduler.model import codec, events, messages
 from scheduler.model.actions import Outcome
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.events import Event
+from scheduler.model.errors import BadMessage
+from scheduler.model.gossip import (
+    LABELS_KEY,
+    LOAD_KEY,
+    REPORT_KEY,
+    FurtherLabels,
+    Leads,
+    Load,
+    decode_gossip,
+    with_labels,
+    with_load,
+)
+from scheduler.model.report import Report
+from scheduler.model.timeline import Timeline
+from scheduler.overcommit.history import GOSSIP_KEY as USE_KEY
+from scheduler.placement import image_locality
+from scheduler.placement.node import Membership
 from scheduler.queries import Queries
+from scheduler.settings.replication import GOSSIP_KEY
 
 
 class Scheduler(Queries):
@@ -24,9 +48,11 @@ class Scheduler(Queries):
     def __init__(self, config: SchedulerConfig, node: str, number: int, boot_epoch: int, seed: int) -> None:
         super().__init__(Components(config, node, number, boot_epoch), seed)
         self.node = node
-        self._dispatcher = Dispatcher(self.parts)
-        self._settings_seen = 0
         self.counts = dict.fromkeys(Count, 0)
+        self._settings_seen = 0
+        self._events = self._event_handlers()
+        self._messages = self._message_handlers()
+        self.parts.timers.handle(expected_homes=self._forget_expected)
 
     def restore(self, now: float, unix_s: float, rows: Rows) -> Outcome:
         """Begin: with empty rows at the first start, with the ledger's rows at any later one. Call it once, first."""
@@ -47,11 +73,11 @@ class Scheduler(Queries):
         parts.leader.start(fx)
         return self._finish(fx)
 
-    def handle(self, now: float, event: Event) -> Outcome:
+    def handle(self, now: float, event: events.Event) -> Outcome:
         """Take one event; everything due by `now` is done too. Raises SchedulerError and then has changed nothing."""
         fx, timers = Effects(now), self.parts.timers
         self.parts.clock.sync(now, getattr(event, "unix_s", 0.0))
-        self._dispatcher.on_event(fx, event)
+        fx.answer = self._events[type(event)](fx, event)
         mark = timers.mark
         while (key := timers.pop_due(now, mark)) is not None:
             fx.only_heard = False
@@ -85,3 +111,309 @@ class Scheduler(Queries):
         for event, times in fx.counts.items():
             self.counts[event] += times
         return fx.outcome()
+
+    # --- events
+
+    def _event_handlers(self) -> dict[type[events.Event], Callable[[Effects, Any], Any]]:
+        home, node, sites, services = (
+            self.parts.home, self.parts.executor, self.parts.sites, self.parts.service_requests,
+        )  # fmt: skip
+        return {
+            events.Timer: lambda _fx, _: None,
+            events.MessagesReceived: self._on_messages,
+            events.GossipReceived: self._gossip,
+            events.SubmitJob: home.intake.on_submit_job,
+            events.SubmitJobs: lambda fx, event: home.intake.on_submit_jobs(fx, event.jobs),
+            events.CancelJob: home.on_cancel_job,
+            events.HoldJob: home.on_hold_job,
+            events.ReleaseJob: home.on_release_job,
+            events.RequeueJob: lambda fx, event: home.requeues.on_requeue_job(fx, home.job(event.job_id), event),
+            events.UpdateJob: home.on_update_job,
+            events.WithdrawJobs: home.on_withdraw_jobs,
+            events.HomeHeldUntil: lambda _, event: home.leases.hold_home_until(event.until_s),
+            events.BeginTimeline: self._begin_timeline,
+            events.ContainerEvents: self._containers,
+            events.ContainerStarted: node.on_started,
+            events.ContainerCondition: node.on_condition,
+            events.ContainerEnded: node.on_ended,
+            events.RangeProgressed: node.ranges.on_progress,
+            events.ContainerUpdated: node.on_updated,
+            events.ContainerFrozen: node.on_freeze_change,
+            events.ContainerThawed: node.on_freeze_change,
+            events.ResourcesMeasured: node.on_measured,
+            events.MemoryMeasured: node.on_memory_measured,
+            events.DiskMeasured: node.disk_guard.on_measured,
+            events.SetAccepting: node.drain_state.on_accepting,
+            events.Drain: node.drain_state.on_drain,
+            events.EndOrphans: node.on_end_orphans,
+            events.SetSetting: self.parts.settings.on_set,
+            events.VolumesMoved: lambda _, event: self.parts.job_policy.volumes.update(event.nodes),
+            events.MemberUp: self._member,
+            events.MemberDown: self._member,
+            events.MemberFailed: self._member,
+            events.MemberLeft: self._member,
+            events.MemberForgotten: lambda fx, event: self._forget(fx, event.node),
+            events.EnsureSite: sites.on_wanted,
+            events.SiteUsed: sites.on_used,
+            events.SiteReady: sites.on_ready,
+            events.SiteUnready: sites.on_unready,
+            events.SleepSite: lambda fx, event: sites.on_slept(fx, event.key),
+            events.RestartSite: sites.on_restart,
+            events.RemoveSite: lambda fx, event: sites.on_drop(fx, event.key, moved=event.moved),
+            events.SitesKeptElsewhere: sites.on_elsewhere,
+            events.SiteTaskFrozen: lambda fx, event: sites.on_frozen(fx, event.key, event.job, event.worked, event.use),
+            events.SiteTaskThawed: lambda fx, event: sites.on_thawed(fx, event.key, event.job),
+            events.WakeSiteTask: lambda fx, event: node.on_wake(fx, event.id),
+            events.DeployService: services.on_deploy,
+            events.ScaleService: services.on_scale,
+            events.RollBackService: services.on_roll_back,
+            events.RemoveService: services.on_remove,
+            events.SetSchedule: self.parts.schedule_requests.on_set,
+            events.SteerSchedule: self.parts.schedule_requests.on_steer,
+        }
+
+    def _containers(self, fx: Effects, event: events.ContainerEvents) -> None:
+        for each in event.events:
+            self._events[type(each)](fx, each)
+
+    def _member(
+        self, fx: Effects, event: events.MemberUp | events.MemberDown | events.MemberFailed | events.MemberLeft
+    ) -> None:
+        if event.node == self.node:
+            return
+        if isinstance(event, events.MemberUp):
+            self.parts.view.set_membership(event.node, Membership.ALIVE, event.number)
+            self._timelines(fx, event.node, event.timelines, event.boot_epoch)
+            self.parts.leader.on_home_up(fx, event.node)
+            self.parts.home.on_up(fx, event.node)
+            self.parts.executor.on_up(fx, event.node)
+            self.parts.services.on_up(event.node, event.boot_epoch)
+            self.parts.schedules.definitions.on_up(event.node, event.boot_epoch)
+        else:
+            self._away(fx, event)
+        self.parts.home.on_home_changed(fx, event.node)
+        self.parts.leader.on_members(fx)
+        self.parts.sites.on_members(fx)
+        self.parts.services.on_member(fx, event.node)
+        self.parts.schedules.definitions.on_member(fx, event.node)
+        if not isinstance(event, events.MemberUp):
+            self.parts.sites.on_door_gone(event.node)
+
+    def _begin_timeline(self, fx: Effects, event: events.BeginTimeline) -> None:
+        self.parts.home.on_begin_timeline(fx, event)
+        boot_epoch = self.parts.executor.reporter.boot_epoch
+        self._timelines(fx, self.node, self.parts.home.job_ids.timelines, boot_epoch)
+        if event.first > 1:
+            self.parts.schedules.on_older_ledger(fx)
+
+    def _timelines(self, fx: Effects, home: str, timelines: tuple[Timeline, ...], boot_epoch: int) -> None:
+        if self.parts.view.set_timelines(home, timelines, boot_epoch):
+            self.parts.executor.on_timelines(fx, home)
+
+    def _away(self, fx: Effects, event: events.MemberDown | events.MemberFailed | events.MemberLeft) -> None:
+        match event:
+            case events.MemberDown():
+                self.parts.view.set_membership(event.node, Membership.DOWN)
+                self.parts.home.on_down(fx, event.node)
+            case events.MemberFailed():
+                self.parts.view.set_membership(event.node, Membership.FAILED)
+                self.parts.home.on_node_away(fx, event.node, self.parts.config.lost_grace_s)
+            case events.MemberLeft():
+                failed = self.parts.view.membership(event.node) is Membership.FAILED
+                self.parts.view.set_membership(event.node, Membership.LEFT)
+                if not failed:  # a host that was lost and is removed doesn't have its tasks wait anew
+                    self.parts.home.on_node_away(fx, event.node, self.parts.config.left_grace_s)
+        self.parts.leader.on_home_away(fx, event.node)
+        self.parts.executor.on_home_away(fx, event.node)
+        self.parts.executor.reporter.clock_check.forget(event.node)
+
+    def _forget(self, fx: Effects, node: str) -> None:
+        """Gossip has forgotten a node for good, and so do we, once no task of ours is bound to it."""
+        if node != self.node and not self.parts.view.alive(node):
+            self.parts.home.on_forgotten(fx, node)
+            self.parts.leader.on_forgotten(node)
+            self.parts.executor.on_forgotten(node)
+            self.parts.services.on_forgotten(node)
+            self.parts.schedules.definitions.on_forgotten(node)
+            self.parts.view.forget(node)
+            self.parts.releases.forget(node)
+
+    def _forget_expected(self, fx: Effects) -> None:
+        for node in self.parts.home.known_homes.never_heard():
+            self._forget(fx, node)
+
+    def _gossip(self, fx: Effects, event: events.GossipReceived) -> None:
+        if event.key == image_locality.GOSSIP_KEY:
+            self.parts.view.update_images(event.node, image_locality.decode(event.value))
+            return
+        if event.node == self.node:
+            return
+        if event.key in (REPORT_KEY, LABELS_KEY, LOAD_KEY):
+            self._gossip_of_a_node(fx, event)
+        elif event.key == GOSSIP_KEY:
+            self.parts.settings.on_gossip(fx, event.node, event.value)
+        elif event.key == USE_KEY:
+            self.parts.executor.learning.on_gossip(event.value)
+        elif event.key == SERVICES:
+            if self.parts.services.definitions.on_gossip(fx, event.node, event.value):
+                self.parts.services.on_peer(event.node)
+        elif event.key == SCHEDULES:
+            self.parts.schedules.definitions.on_gossip(fx, event.node, event.value)
+        elif event.key == "leader":
+            leads = decode_gossip(event.value, Leads)
+            self._on_epoch(fx, leads.epoch)
+            self.parts.home.queue_client.on_leads(event.node, leads)
+
+    def _gossip_of_a_node(self, fx: Effects, event: events.GossipReceived) -> None:
+        """What a node says of itself, in up to three parts."""
+        node = self.parts.view.get(event.node)
+        if event.key == REPORT_KEY:
+            report = decode_gossip(event.value, Report)
+            if report.node != event.node:
+                raise BadMessage(f"{event.node} published a report of {report.node}")
+            report = with_labels(report, node.further_labels if node is not None else None)
+            self._gossiped(fx, report)
+            self.parts.releases.on_report(fx.now, report, pushed=False)
+        elif event.key == LABELS_KEY:
+            self.parts.view.update_labels(event.node, decode_gossip(event.value, FurtherLabels))
+        elif node is not None and (newer := with_load(node.report, decode_gossip(event.value, Load))) is not None:
+            self._gossiped(fx, newer)
+
+    def _gossiped(self, fx: Effects, report: Report) -> None:
+        could_lead = self.parts.view.may_lead(report.node)
+        self.parts.view.update_report(report)
+        fx.only_heard = could_lead == self.parts.view.may_lead(report.node)
+        if not fx.only_heard:
+            self.parts.home.on_home_changed(fx, report.node)
+        self.parts.executor.reporter.clock_check.on_report(fx.now, report)
+
+    # --- messages of other nodes' machines, and epochs, which nearly all of them carry
+
+    def _on_messages(self, fx: Effects, event: events.MessagesReceived) -> None:
+        decoded = [codec.decode(message) for message in (event.message, *event.more)]
+        items = decoded[0] if len(decoded) == 1 else _with_newest_report([item for items in decoded for item in items])
+        fx.only_heard = len(items) == 1 and isinstance(items[0], messages.ReportUpdate)
+        for item in items:
+            self._messages[type(item)](fx, event.sender, item)
+
+    def _message_handlers(self) -> dict[type[messages.Item], Callable[[Effects, str, Any], None]]:
+        home, leader, node = self.parts.home, self.parts.leader, self.parts.executor
+        answers, services, schedules = home.node_answers, self.parts.services, self.parts.schedules
+        return {
+            messages.Admit: self._on_admit,
+            messages.Stop: node.on_stop,
+            messages.Reconcile: node.on_reconcile,
+            messages.EndedAck: node.on_ended_ack,
+            messages.BindRange: self._on_bind_range,
+            messages.CheckRange: node.ranges.on_check,
+            messages.RangeAck: node.ranges.on_ack,
+            messages.RangeStatus: home.ranges.on_status,
+            messages.RangeRefused: home.ranges.on_refused,
+            messages.Admitted: answers.on_admitted,
+            messages.Reserved: answers.on_reserved,
+            messages.Refused: answers.on_refused,
+            messages.Started: lambda fx, sender, item: answers.on_started(
+                fx, sender, item.id, item.reach, item.started_unix_s
+            ),
+            messages.ConditionChanged: lambda fx, sender, item: answers.on_condition_changed(
+                fx, sender, item.id, item.condition
+            ),
+            messages.Ended: answers.on_ended,
+            messages.Gone: answers.on_gone,
+            messages.AllocationStatus: answers.on_allocation_status,
+            messages.ReportUpdate: self._on_report_update,
+            messages.ReportAck: self._on_report_ack,
+            messages.PlaceTasks: home.on_place_tasks,
+            messages.PlaceGang: home.on_place_gang,
+            messages.HoldCapacity: self._on_hold_capacity,
+            messages.HoldAck: lambda _, sender, item: leader.on_hold_ack(sender, item),
+            messages.PendingJobStatus: home.queue_client.on_pending_job_status,
+            messages.SyncRequest: self._on_sync_request,
+            messages.WatchJob: home.eligibility.job_watches.on_watch_job,
+            messages.WatchedJobStatus: home.on_other_job,
+            messages.SettingsSync: self.parts.settings.on_settings_sync,
+            messages.QuotaUsage: leader.on_quota_usage,
+            messages.UsageCharges: lambda fx, sender, item: leader.on_usage_charges(sender, item),
+            messages.QuotaUsageAck: lambda fx, sender, item: home.quotas.on_quota_usage_ack(
+                sender, item.quota, item.version
+            ),
+            messages.SingletonQuery: home.on_other_job,
+            messages.SingletonAnswer: home.on_other_job,
+            messages.LeaseRequest: home.on_lease_request,
+            messages.Evict: home.requeues.on_evict,
+            messages.PreemptTasks: home.requeues.on_preempt_tasks,
+            messages.PreemptDeclined: node.preemption.on_preempt_declined,
+            messages.Preempt: node.preemption.on_preempt,
+            messages.PreemptAnswer: leader.on_preempt_answer,
+            messages.TasksUpdated: home.updates.on_tasks_updated,
+            messages.UpdateTasks: node.updates.on_update_tasks,
+            messages.LeaseGrant: node.leases.on_lease_grant,
+            messages.PendingJob: leader.on_pending_job,
+            messages.SyncDone: lambda fx, sender, item: leader.on_sync_done(sender, item.epoch),
+            messages.OrderAnswered: lambda fx, sender, item: leader.on_order_answered(sender, item),
+            messages.GangMemberEnded: lambda fx, sender, item: leader.on_gang_member_ended(fx, item),
+            messages.OrderDeclined: lambda fx, sender, item: leader.on_order_declined(item),
+            messages.ServicesKnown: services.definitions.on_known,
+            messages.ServiceTold: lambda fx, _, item: services.definitions.on_told(fx, item),
+            messages.InstancesHere: services.table.on_here,
+            messages.InstancesHereAck: lambda _, sender, item: node.instances.on_ack(sender, item),
+            messages.StopInstance: services.on_stop_instance,
+            messages.SchedulesKnown: schedules.definitions.on_known,
+            messages.ScheduleTold: lambda fx, _, item: schedules.definitions.on_told(fx, item),
+            messages.VoteAsked: schedules.on_vote_asked,
+            messages.Voted: lambda _, sender, item: schedules.on_voted(sender, item),
+        }
+
+    def _on_admit(self, fx: Effects, sender: str, item: messages.Admit) -> None:
+        if item.epoch:
+            self._on_epoch(fx, item.epoch)
+        self.parts.executor.on_admit(fx, sender, item)
+
+    def _on_bind_range(self, fx: Effects, sender: str, item: messages.BindRange) -> None:
+        if item.order.epoch:
+            self._on_epoch(fx, item.order.epoch)
+        self.parts.executor.freezer.give_back_cpu(fx)
+        self.parts.executor.ranges.on_bind(fx, sender, item)
+
+    def _on_report_ack(self, fx: Effects, sender: str, item: messages.ReportAck) -> None:
+        if item.boot_epoch == self.parts.executor.reporter.boot_epoch:
+            self.parts.executor.reporter.leader_updates.on_report_ack(sender, item.sequence)
+
+    def _on_hold_capacity(self, fx: Effects, sender: str, item: messages.HoldCapacity) -> None:
+        self._on_epoch(fx, item.epoch)
+        if item.epoch == self.parts.executor.reporter.epoch:
+            self.parts.executor.holds.on_hold_capacity(fx.now, item)
+            fx.send(sender, messages.HoldAck(item.epoch, item.sequence, item.job))
+
+    def _on_sync_request(self, fx: Effects, sender: str, item: messages.SyncRequest) -> None:
+        self._on_epoch(fx, item.epoch)
+        if sender == self.parts.view.leader:
+            self.parts.executor.on_new_epoch(fx, sender, item.epoch)
+        self.parts.home.send_charges(fx)
+        self.parts.home.queue_client.on_sync_request(fx, sender, item.epoch)
+
+    def _on_report_update(self, fx: Effects, sender: str, item: messages.ReportUpdate) -> None:
+        if item.report.node == sender:
+            self.parts.view.update_report(item.report)
+            self.parts.releases.on_report(fx.now, item.report, pushed=True)
+            if item.push:
+                fx.send(sender, messages.ReportAck(item.report.boot_epoch, item.report.sequence))
+            self.parts.leader.on_epoch(fx, item.epoch)
+
+    def _on_epoch(self, fx: Effects, epoch: int) -> None:
+        reporter = self.parts.executor.reporter
+        reporter.epoch = max(reporter.epoch, epoch)
+        self.parts.leader.on_epoch(fx, epoch)
+
+
+def _with_newest_report(items: list[messages.Item]) -> list[messages.Item]:
+    """Keep only the newest of a node's reports, in the place of the first: it includes the others."""
+    reports = [item for item in items if isinstance(item, messages.ReportUpdate)]
+    if len(reports) < 2:
+        return items
+    first, newest = reports[0], replace(reports[-1], push=any(each.push for each in reports))
+    return [
+        newest if item is first else item
+        for item in items
+        if item is first or not isinstance(item, messages.ReportUpdate)
+    ]

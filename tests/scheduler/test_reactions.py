@@ -8,9 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scheduler import Scheduler, SchedulerConfig
-from scheduler.components import Components
 from scheduler.core.records import TABLES
-from scheduler.dispatch import Dispatcher
 from scheduler.model.actions import (
     CapMemory,
     FreezeContainer,
@@ -277,9 +275,9 @@ def test_a_fixed_ratio_for_cpu_is_the_operators_wish(learns):
 
 
 def test_every_event_has_its_place_in_the_table() -> None:
-    dispatcher = Dispatcher(Components(SchedulerConfig(), "n1", 1, 1))
+    machine = Scheduler(SchedulerConfig(), "n1", 1, 1, 0)
     kinds = [*Event.__subclasses__(), *ContainerEvent.__subclasses__(), *ServiceEvent.__subclasses__()]
-    assert set(dispatcher._events) == {*kinds} - {ContainerEvent, ServiceEvent}
+    assert set(machine._events) == {*kinds} - {ContainerEvent, ServiceEvent}
 
 
 def test_who_fills_the_disk_is_ended_and_nobody_who_keeps_to_what_he_asked_for():
