@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
 from node import logs
 from node.allocations.memory_watch import MemoryWatch
 from node.allocations.runner import AllocationRunner
+from node.events.log import EventLog
 from node.machine.home_service import HomeService
 from node.machine.outbox import Outbox
+from node.notify.notifier import Notifier
 from node.sites.local_sites import LocalSites
 from scheduler.model.actions import (
     Action,
@@ -34,7 +36,9 @@ from scheduler.model.actions import (
     UpdateContainer,
     WeighContainer,
 )
+from scheduler.model.notice import Notice
 from scheduler.model.timeline import Timeline
+from scheduler.model.wording import first_of
 
 ORPHANS_NAMED_MAX = 20
 
@@ -52,6 +56,12 @@ class ActionHandlers(msgspec.Struct):
     sites: LocalSites
     service_changed: Callable[[str], None]
     set_timelines: Callable[[tuple[Timeline, ...]], None]
+    events: EventLog
+    notifier: Notifier
+
+    def tell(self, notices: Sequence[Notice]) -> None:
+        self.events.tell(notices)
+        self.notifier.tell(notices)
 
     def perform(self, action: Action) -> None:
         """Carry out one action; everything slow goes on in the background."""
@@ -68,24 +78,6 @@ class ActionHandlers(msgspec.Struct):
                 self.set_timelines(action.timelines)
             case OrphansChanged():
                 _log_orphans(action)
-            case _:
-                if not self._to_runner(action) and not self._to_ranges(action):
-                    self.sites.perform(action)
-
-    def _to_ranges(self, action: Action) -> bool:
-        match action:
-            case StartRange():
-                self.runner.ranges.start(action.range)
-            case ShortenRange():
-                self.runner.ranges.shorten(action.id, action.keep)
-            case RemoveRange():
-                self.runner.ranges.remove(action.id)
-            case _:
-                return False
-        return True
-
-    def _to_runner(self, action: Action) -> bool:
-        match action:
             case StartContainer():
                 self.runner.start(action.allocation, action.lease_until_s)
             case RenewLease():
@@ -101,13 +93,18 @@ class ActionHandlers(msgspec.Struct):
             case CapMemory() | SwapOut() | WeighContainer():
                 if self.memory is not None:
                     self.memory.perform(action)
+            case StartRange():
+                self.runner.ranges.start(action.range)
+            case ShortenRange():
+                self.runner.ranges.shorten(action.id, action.keep)
+            case RemoveRange():
+                self.runner.ranges.remove(action.id)
             case _:
-                return False
-        return True
+                self.sites.perform(action)
 
 
 def _log_orphans(change: OrphansChanged) -> None:
-    named = ", ".join(map(str, change.ids[:ORPHANS_NAMED_MAX]))
+    named = first_of([str(each) for each in change.ids], ORPHANS_NAMED_MAX)
     if change.grace_s is None:
         log.info("their home knows these tasks again", home=change.home, count=len(change.ids), tasks=named)
     else:

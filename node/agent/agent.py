@@ -29,7 +29,6 @@ from node.agent.lost_homes import StandIns
 from node.agent.memory import look_for_garbage, settle_memory, share_memory
 from node.agent.network import join_cluster
 from node.agent.systemd import ServiceManager
-from node.api.application import Application
 from node.api.rpc import serve_calls
 from node.api.server import serve
 from node.config.agent import AgentConfig
@@ -343,7 +342,7 @@ class Agent:
         await parts.sites.listen_inside(base.network, nursery)
         runner.freezer.recover(machine.frozen())
         await runner.recover(machine.allocations(), restarted=self._boot.is_former())
-        nursery.start_soon(driver.run)
+        nursery.start_soon(driver.run, parts.handlers.perform, parts.handlers.tell, runner.expect)
         if parts.memory is not None:
             nursery.start_soon(parts.memory.run, machine.guarded, driver.post)
         if parts.disk is not None:
@@ -403,7 +402,7 @@ class Agent:
             services = replace(services, end_stand_in=self._removed.set)
         listening = served.listening(self._config, self._assembly.containers, self._assembly.tls)
         async with trio.open_nursery() as serving:
-            await serving.start(serve, Application(services), partial(serve_calls, services), listening)
+            await serving.start(serve, served.application(services), partial(serve_calls, services), listening)
             await serving.start(parts.sites.serve, services.authenticator.verify)
             serving.start_soon(services.authenticator.watch)
             base.members.publish(parts.number, base.gossip.boot_epoch, settled=True)

@@ -7,7 +7,7 @@ the two that has what it needs. What containers are run with is made in containe
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -74,7 +74,6 @@ from node.volumes.book import VolumeBook
 from node.volumes.own import OwnVolumes
 from node.volumes.rooms import Rooms
 from scheduler import Scheduler, SchedulerConfig
-from scheduler.model.notice import Notice
 
 LEFT_GRACE_S = 600.0
 
@@ -109,6 +108,7 @@ class SchedulerParts:
 
     number: int
     driver: SchedulerDriver
+    handlers: ActionHandlers
     home: HomeService
     runner: AllocationRunner
     exec_sessions: ExecSessions
@@ -267,25 +267,13 @@ class Assembly:
         machine = Scheduler(
             self._scheduler_config(), self._name, number, base.gossip.boot_epoch, random.getrandbits(64)
         )
-        driver = SchedulerDriver(
-            machine,
-            ledger,
-            lambda action: handlers.perform(action),
-            trouble,
-            lambda said: told(said),
-            lambda allocation: runner.expect(allocation),
-        )
+        driver = SchedulerDriver(machine, ledger, trouble)
         services = await trio.to_thread.run_sync(self.containers.runner_services, base)
         services = replace(services, address=self.containers.host_of(base))
         home = self._home(driver, base)
         notifier = Notifier(
             self._directory.notices, self._config.notify, self._config.cluster.name, machine.spec, machine.jobs
         )
-
-        def told(notices: Sequence[Notice]) -> None:
-            base.events.own.tell(notices)
-            notifier.tell(notices)
-
         runner = AllocationRunner(services, driver.container_changed, nursery)
         memory = self.containers.memory_watch(base, services.limiter)
         sessions = ExecSessions(base.runtime, self._directory.run / "sessions", runner.freezer, base.tokens.revoked)
@@ -304,11 +292,14 @@ class Assembly:
             outbox=Outbox(base.peers, driver.received, driver.wait_for_backlog, nursery),
             publish=GossipThrottle(base.gossip.set_state, nursery).publish,
             set_timelines=base.members.set_timelines,
+            events=base.events.own,
+            notifier=notifier,
         )
         load = LoadWatch(self._directory.load, machine, base.gossip)
         return SchedulerParts(
             number,
             driver,
+            handlers,
             home,
             runner,
             sessions,

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
+from importlib import import_module
 from itertools import chain
 from ssl import SSLContext
+from typing import TYPE_CHECKING
+
+import trio
 
 from node.agent.assembly import BaseParts, SchedulerParts
 from node.agent.containers import NodeContainers
 from node.api.auth import Authenticator
+from node.api.http_server import Load
 from node.api.server import Listening
 from node.api.services import Bounds, Services
 from node.config.agent import AgentConfig
@@ -28,6 +33,9 @@ from node.security.tokens import Claims
 from node.version import version
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.notice import Notice, NoticeKind
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp
 
 
 def services(config: AgentConfig, base: BaseParts, parts: SchedulerParts, address: str, place: Place) -> Services:
@@ -84,6 +92,27 @@ def services(config: AgentConfig, base: BaseParts, parts: SchedulerParts, addres
             stall_timeout_s=api.stall_timeout_s,
         ),
     )
+
+
+def application(services: Services) -> Load:
+    """Return what loads the API's application, for the first request or another node's first call to the API.
+
+    Importing it takes more than a tenth of all an agent's imports. At the start, nodes would see each other that much
+    later.
+    """
+    built: ASGIApp | None = None
+    building = trio.Lock()
+
+    async def load() -> ASGIApp:
+        nonlocal built
+        if built is None:
+            async with building:
+                module = await trio.to_thread.run_sync(import_module, "node.api.app")  # meanwhile the agent goes on
+                built = built or module.build(services)
+        return built
+
+    services.peers.register_later(load)
+    return load
 
 
 def listening(config: AgentConfig, containers: NodeContainers, tls: SSLContext | None) -> Listening:

@@ -3,7 +3,6 @@
 server.py        listens
 rpc.py           answers the calls of other nodes
 http_server.py   speaks HTTP
-application.py   stands for the application, which is imported with the first request
 app.py           puts the routes together
 routes.py        how a request is declared: once, above the function that answers it
 """

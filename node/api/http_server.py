@@ -7,7 +7,7 @@ after anything that it refuses the connection ends.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
@@ -32,14 +32,17 @@ WHOLE_BODY = "fofoca.body"
 REFUSED = b"HTTP/1.1 %d \r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
 _NO_BODY = (204, 304)
 
+Load = Callable[[], Awaitable["ASGIApp"]]
+"""Returns the application, which the first request may have to wait for."""
+
 log = logs.get("http")
 
 
 class HttpServer:
     """Answers the requests that an application gets. A client may take nothing for `stall_s`."""
 
-    def __init__(self, app: ASGIApp, stall_s: float) -> None:
-        self._app = app
+    def __init__(self, load: Load, stall_s: float) -> None:
+        self._load = load
         self._stall_s = stall_s
         self._date = 0, b""
 
@@ -77,7 +80,8 @@ class HttpServer:
 
     async def _answer(self, scope: Scope, exchange: _Exchange) -> None:
         try:
-            await self._app(scope, exchange.receive, exchange.send)
+            app = await self._load()
+            await app(scope, exchange.receive, exchange.send)
         except ImportError:
             raise
         except Exception:

@@ -13,7 +13,6 @@ import struct
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -21,14 +20,11 @@ import trio
 from node import logs
 from node.api import tls
 from node.api.auth import ACCOUNT, LOCAL_UID
-from node.api.http_server import HttpServer
+from node.api.http_server import HttpServer, Load
 from node.api.rpc import FIRST_LINE
 from node.host.accounts import Accounts
 from node.http.connections import Connections
 from node.http.streams import BufferedStream
-
-if TYPE_CHECKING:
-    from starlette.types import ASGIApp
 
 LOCAL_CONNECTIONS_MAX = 256
 KEEP_ALIVE_S = 15.0
@@ -60,7 +56,7 @@ class Listening(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def serve(
-    app: ASGIApp, calls: Calls, where: Listening, *, task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED
+    load: Load, calls: Calls, where: Listening, *, task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Serve until cancelled, and then let requests under way end for a moment; tells the bound TCP port.
 
@@ -73,7 +69,7 @@ async def serve(
     if where.users_socket is not None and not _is_served(where.users_socket):
         local.append(open_local_socket(where.users_socket, for_all=True))
     own = {path: path.stat().st_ino for path in (where.socket_path, where.users_socket)[: len(local)] if path}
-    server = _Server(app, calls, where)
+    server = _Server(load, calls, where)
     slots = [trio.Semaphore(where.connections_max)] * len(tcp)  # one for all
     slots += [trio.Semaphore(LOCAL_CONNECTIONS_MAX) for _ in local]
     try:
@@ -127,10 +123,10 @@ def open_local_socket(path: Path, *, for_all: bool = False) -> trio.SocketListen
 
 
 class _Server:
-    def __init__(self, app: ASGIApp, calls: Calls, where: Listening) -> None:
+    def __init__(self, load: Load, calls: Calls, where: Listening) -> None:
         self._tls = where.tls
         self._accounts = where.accounts
-        self._http = HttpServer(app, where.stall_timeout_s)
+        self._http = HttpServer(load, where.stall_timeout_s)
         self._calls = calls
         self.connections = Connections(self._serve, KEEP_ALIVE_S, GRACE_S, log)
 

@@ -80,26 +80,14 @@ class SchedulerDriver:
     """Connects one node's scheduler with its ledger and with the parts that carry out its actions."""
 
     def __init__(
-        self,
-        machine: Scheduler,
-        ledger: Ledger | None,
-        perform: Callable[[Action], None],
-        stuck: Callable[[], NodeError | None] = lambda: None,
-        tell: Callable[[Sequence[Notice]], None] = lambda notices: None,
-        expect: Callable[[Allocation], None] = lambda allocation: None,
+        self, machine: Scheduler, ledger: Ledger | None, stuck: Callable[[], NodeError | None] = lambda: None
     ) -> None:
         """`ledger`: None for a machine that is only asked. `stuck`: why the ledger waits, perhaps for long (for room on
         its disk, for etcd).
-
-        `tell`: what happened, once it is durable. `expect`: a StartContainer follows as soon as the ledger knows it;
-        never, if that fails.
         """
         self.machine = machine
         self._stuck = stuck
         self._ledger = ledger
-        self._perform = perform
-        self._tell = tell
-        self._expect = expect
         self._queue: deque[_Waiting] = deque()
         self._withdrawn: frozenset[int] = frozenset()
         self._submissions: dict[int, _Waiting] = {}
@@ -206,8 +194,18 @@ class SchedulerDriver:
         self._rest.deadline = self._due_s()
         return waiting
 
-    async def run(self) -> None:
-        """Carry out outcomes and wake the machine at its times, until cancelled; LedgerError ends it."""
+    async def run(
+        self,
+        perform: Callable[[Action], None],
+        tell: Callable[[Sequence[Notice]], None] = lambda notices: None,
+        expect: Callable[[Allocation], None] = lambda allocation: None,
+    ) -> None:
+        """Carry out outcomes and wake the machine at its times, until cancelled; LedgerError ends it.
+
+        `tell`: what happened, once it is durable. `expect`: a StartContainer follows as soon as the ledger knows it;
+        never, if that fails.
+        """
+        self._perform, self._tell, self._expect = perform, tell, expect
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._apply_forever)
             nursery.start_soon(self._keep_time)

@@ -69,7 +69,7 @@ class RecordedHomes:
             return None
         machine = Scheduler(self._config, home, node_number(rows), 1, 0)
         await trio.to_thread.run_sync(_restore, machine, rows, trio.current_time())
-        driver = SchedulerDriver(machine, None, lambda action: None)
+        driver = SchedulerDriver(machine, None)
         return HomeService(driver, self._images, JobSecrets(None), image_required=False)
 
 

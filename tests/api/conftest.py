@@ -16,6 +16,7 @@ from starlette.types import ASGIApp
 from cluster import KeyRing
 from node.api.app import build
 from node.api.auth import Authenticator
+from node.api.http_server import Load
 from node.api.services import Bounds, Services
 from node.errors import AgentUnreachable, InvalidValue, NotFound, UnknownImage
 from node.events.cluster import ClusterEvents
@@ -499,3 +500,12 @@ def cluster() -> FakeCluster:
 @pytest.fixture
 def new_cluster() -> object:
     return make_cluster
+
+
+def loaded(app: ASGIApp) -> Load:
+    """Return an application as a server takes it."""
+
+    async def load() -> ASGIApp:
+        return app
+
+    return load

@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from cluster import KeyRing
-from node.api.application import Application
+from node.agent.served import application
 from node.api.forward import METHOD
 from node.api.forwarded_requests import ForwardedRequest, ForwardedResponse
 from node.peers.rpc import Peers, body_sealer
@@ -31,7 +31,7 @@ def test_an_agent_starts_without_what_only_requests_need() -> None:
 
 async def test_the_first_request_of_another_node_brings_the_routes(cluster: Any) -> None:
     peers = Peers("n1", body_sealer("n1", KeyRing(bytes(32))))
-    Application(replace(cluster["n1"].services, peers=peers))
+    application(replace(cluster["n1"].services, peers=peers))
     request = msgspec.msgpack.encode(ForwardedRequest("GET", "/v1/version", b"", "ana", Role.USER))
     answers = []
 

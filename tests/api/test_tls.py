@@ -22,6 +22,7 @@ from node.client.api_client import Agents, parse_address
 from node.config.api import ApiSection
 from node.errors import AgentUnreachable, ApiProblem, InvalidConfig, InvalidValue
 from node.http.streams import BufferedStream
+from tests.api.conftest import loaded
 
 BIG = b"x" * 5_000_000
 NO_ENCRYPTION = serialization.NoEncryption()
@@ -81,7 +82,7 @@ async def api(files: Path, socket_path: Path, secure: bool = True) -> AsyncItera
     tls = server_context(str(files / "api.pem"), str(files / "api.key")) if secure else None
     async with trio.open_nursery() as nursery:
         where = Listening(host="127.0.0.1", port=0, socket_path=socket_path, tls=tls)
-        yield await nursery.start(serve, counting, calls, where)
+        yield await nursery.start(serve, loaded(counting), calls, where)
         nursery.cancel_scope.cancel()
 
 

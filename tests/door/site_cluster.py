@@ -94,7 +94,7 @@ class Node:
                 self.machine = Scheduler(
                     cluster.config, self.name, self.number, self.boot_epoch, cluster.wire.random.getrandbits(64)
                 )
-                self.driver = SchedulerDriver(self.machine, self.ledger, self.perform)
+                self.driver = SchedulerDriver(self.machine, self.ledger)
                 self.peers = Peers(self.name, PlainBodies(self.name), cluster.wire)
                 self.outbox = Outbox(self.peers, self.driver.received, self.driver.wait_for_backlog, nursery)
                 copies = ImageCopies(self.peers, self.machine.keepers, self.fetch, nursery)
@@ -106,7 +106,7 @@ class Node:
                 rows = await self.ledger.load()
                 self.driver.enqueue(self.machine.restore(trio.current_time(), trio.current_time(), rows))
                 self.driver.post(ResourcesMeasured(NODE, NODE, Resources()))
-                nursery.start_soon(self.driver.run)
+                nursery.start_soon(self.driver.run, self.perform)
                 nursery.start_soon(self.sites.uses.run)
                 task_status.started()
                 await trio.sleep_forever()

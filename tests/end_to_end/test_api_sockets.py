@@ -22,6 +22,7 @@ from node.client.api_client import Agents, parse_address
 from node.errors import AgentUnreachable, ApiProblem, PeerRefused
 from node.peers.rpc import Peers, body_sealer
 from node.security.tokens import Tokens
+from tests.api.conftest import loaded
 
 JOB = {"name": "hello", "argv": ["echo", "hi"], "cpu_milli": 250, "memory_bytes": 64 << 20}
 
@@ -51,7 +52,9 @@ async def served(tmp_path: Path, connections_max: int = 50, stall_timeout_s: flo
     )
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            node.port = await nursery.start(partial(serve, node.app, partial(serve_calls, node.services), where))
+            node.port = await nursery.start(
+                partial(serve, loaded(node.app), partial(serve_calls, node.services), where)
+            )
             node.socket_path = where.socket_path
             yield node
             nursery.cancel_scope.cancel()

@@ -80,7 +80,7 @@ class Node:
 
     def __post_init__(self) -> None:
         machine = Scheduler(SchedulerConfig(), "n1", number=1, boot_epoch=1, seed=0)
-        self.effects = SchedulerDriver(machine, self.ledger, self.perform)
+        self.effects = SchedulerDriver(machine, self.ledger)
 
     def perform(self, action: Action) -> None:
         self.done.append(action)
@@ -103,6 +103,6 @@ async def running(ledger: MemoryLedger) -> AsyncIterator[Node]:
     node.effects.enqueue(node.effects.machine.restore(trio.current_time(), 0.0, {}))
     node.effects.post(ResourcesMeasured(NODE, NODE, Resources()))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(node.effects.run)
+        nursery.start_soon(node.effects.run, node.perform)
         yield node
         nursery.cancel_scope.cancel()

@@ -67,7 +67,7 @@ async def test_a_ledger_that_fails_lets_nothing_out_and_ends_the_agent(autojump_
 
     with pytest.RaisesGroup(LedgerFull, flatten_subgroups=True):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(node.effects.run)
+            nursery.start_soon(node.effects.run, node.perform)
             node.effects.enqueue(node.effects.machine.restore(trio.current_time(), 0.0, {}))
             node.effects.post(ResourcesMeasured(Resources(4000, 1 << 33), Resources(4000, 1 << 33), Resources()))
             await trio.sleep(10)
@@ -244,10 +244,10 @@ class Broken:
 
 async def test_a_bug_in_the_machine_ends_the_agent_and_lets_nothing_more_out(autojump_clock: trio.abc.Clock) -> None:
     done: list[Any] = []
-    effects = SchedulerDriver(cast(Scheduler, Broken()), CountingLedger(commit_delay_s=1.0), done.append)
+    effects = SchedulerDriver(cast(Scheduler, Broken()), CountingLedger(commit_delay_s=1.0))
     with pytest.RaisesGroup(ZeroDivisionError, flatten_subgroups=True):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(effects.run)
+            nursery.start_soon(effects.run, done.append)
             effects.enqueue(Outcome(actions=[JobChanged(1)]))
             with pytest.raises(ZeroDivisionError):
                 effects.post(CancelJob(1, 0.0))
@@ -275,10 +275,10 @@ class Clockwork:
 
 async def test_an_alarm_rings_only_at_the_time_that_it_was_set_to_last(autojump_clock: trio.abc.Clock) -> None:
     machine = Clockwork()
-    effects = SchedulerDriver(cast(Scheduler, machine), MemoryLedger(), lambda _: None)
+    effects = SchedulerDriver(cast(Scheduler, machine), MemoryLedger())
     begin = trio.current_time()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(effects.run)
+        nursery.start_soon(effects.run, lambda _: None)
         await trio.sleep(1)
         for due_s in (50, 20, 30):
             effects.post(cast(Any, begin + due_s))
@@ -305,10 +305,10 @@ class Listener:
 
 async def test_a_container_is_heard_of_at_once_and_many_of_them_together(autojump_clock: trio.abc.Clock) -> None:
     machine = Listener()
-    driver = SchedulerDriver(cast(Scheduler, machine), MemoryLedger(), lambda _: None)
+    driver = SchedulerDriver(cast(Scheduler, machine), MemoryLedger())
     begin = trio.current_time()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(driver.run)
+        nursery.start_soon(driver.run, lambda _: None)
         await driver.flush()
         for job in range(1, 101):
             driver.container_changed(ContainerStarted(AllocationId(job, 0, 1), 0.0))

@@ -28,8 +28,8 @@ def order(disk: Disk, nursery: trio.Nursery, ledger: MemoryLedger, allocation: A
         elif isinstance(action, StopContainer):
             hands.stop(action.id, action.grace_s, action.why)
 
-    driver = SchedulerDriver(Scheduler(SchedulerConfig(), "n1", 1, 1, 0), ledger, perform, expect=hands.expect)
-    nursery.start_soon(driver.run)
+    driver = SchedulerDriver(Scheduler(SchedulerConfig(), "n1", 1, 1, 0), ledger)
+    nursery.start_soon(driver.run, perform, lambda _: None, hands.expect)
     driver.enqueue(Outcome([Put("allocations", str(allocation.id), b"")], [StartContainer(allocation), *then]))
 
 
