@@ -282,7 +282,7 @@ class Assembly:
             self._config, driver, home, base.peers, sessions, nursery,
             fetch=base.images.content_of, demand=base.runtime.demand_of, published=published,
         )  # fmt: skip
-        kept = NodeServices(self._name, driver, self._service_control(driver, home, base))
+        kept = NodeServices(self._name, driver, self._service_control(home, base))
         handlers = ActionHandlers(
             runner=runner,
             memory=memory,
@@ -344,10 +344,10 @@ class Assembly:
             require_space=base.new_work.require,
         )
 
-    def _service_control(self, driver: SchedulerDriver, home: HomeService, base: BaseParts) -> ServiceControl:
+    def _service_control(self, home: HomeService, base: BaseParts) -> ServiceControl:
         settings = settings_of(self._config)
         closed = (*settings.closed, settings.inside)
         if base.network is None:
-            return ServiceControl(driver, home, None, closed)
+            return ServiceControl(home, None, closed)
         network = base.network
-        return ServiceControl(driver, home, settings.published, closed, network.service_addresses.of, network.gateways)
+        return ServiceControl(home, settings.published, closed, network.service_addresses.of, network.gateways)

@@ -18,6 +18,7 @@ from node.api.routes import Answering, route
 from node.errors import HomeAway, NotFound
 from node.peers.rpc import of_all
 from scheduler.core.clock import format_time
+from scheduler.model.events import EndOrphans
 from scheduler.views import HeldTask
 
 TOLD_MAX = 3
@@ -36,7 +37,7 @@ async def end(context: RequestContext) -> list[HeldTask]:
     """End what runs on a node of a job whose home lost its record, and return it. Other jobs are cancelled."""
     job = job_id(context.path("id"))
     tasks = [task for task in _own(context, job) if not task.ended]
-    if not tasks or not await context.services.jobs.end_orphans(job):
+    if not tasks or not await context.services.jobs.ask(EndOrphans(job)):
         raise NotFound(f"{context.services.node} runs nothing of a job {job} that its home no longer knows")
     return tasks
 

@@ -6,6 +6,7 @@ looks like one that does not exist, so that ids tell nothing.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
@@ -34,6 +35,7 @@ from node.api.routes import Answer, route
 from node.api.warnings import WARNINGS_MAX, warnings_of
 from node.errors import InvalidValue, NotFound
 from scheduler.model.errors import InvalidSpec
+from scheduler.model.events import CancelJob, Event, HoldJob, ReleaseJob, RequeueJob
 from scheduler.model.job import MAX_TASKS_PER_JOB, JobSpec
 from scheduler.model.job_warning import JobWarning, code_of
 from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
@@ -148,38 +150,35 @@ async def show(context: RequestContext) -> JobDocument:
 @route("DELETE /v1/jobs/{id}", TASKS, at=at_home, status=202)
 async def cancel(context: RequestContext) -> JobStateDocument:
     """End what runs and what waits of a job, or of some of its tasks."""
-    await context.services.jobs.cancel(context.job.id, context.tasks, by=context.principal.name)
-    return _state(context)
+    return await _steer(context, CancelJob(context.job.id, time.time(), context.tasks, context.principal.name))
 
 
 @route("POST /v1/jobs/{id}/hold", TASKS, at=at_home, status=202)
 async def hold(context: RequestContext) -> JobStateDocument:
     """Start nothing more of a job."""
-    operator, by = _as_operator(context), context.principal.name
-    await context.services.jobs.hold(context.job.id, operator=operator, tasks=context.tasks, by=by)
-    return _state(context)
+    return await _steer(context, HoldJob(context.job.id, _as_operator(context), context.tasks, context.principal.name))
 
 
 @route("POST /v1/jobs/{id}/release", TASKS, at=at_home, status=202)
 async def release(context: RequestContext) -> JobStateDocument:
     """Undo a hold. An operator's is for operators to undo."""
-    operator, by = _as_operator(context), context.principal.name
-    await context.services.jobs.release(context.job.id, operator=operator, tasks=context.tasks, by=by)
-    return _state(context)
+    return await _steer(
+        context, ReleaseJob(context.job.id, _as_operator(context), context.tasks, context.principal.name)
+    )
 
 
 @route("POST /v1/jobs/{id}/requeue", TASKS, at=at_home, status=202)
 async def requeue(context: RequestContext) -> JobStateDocument:
     """Stop what runs of a job, and line it up again."""
-    await context.services.jobs.requeue(context.job.id, context.tasks, by=context.principal.name)
-    return _state(context)
+    return await _steer(context, RequeueJob(context.job.id, context.tasks, context.principal.name))
 
 
 def _as_operator(context: RequestContext) -> bool:
     return context.principal.operator and context.job.owner != context.principal.name
 
 
-def _state(context: RequestContext) -> JobStateDocument:
+async def _steer(context: RequestContext, order: Event) -> JobStateDocument:
+    await context.services.jobs.ask(order)
     return JobStateDocument(context.job.id, context.services.jobs.machine.job(context.job.id, 0, 0).state)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
+import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
@@ -95,7 +96,7 @@ class NodeCollector:
         yield _gauge("queue_leader", "Whether this node orders the waiting jobs.", int(leads))
         if not leads:
             return
-        line = jobs.queue_length()
+        line = jobs.machine.queue_length(trio.current_time())
         yield _gauge("queue_jobs", "Jobs in the queue.", line.queued)
         yield _gauge("queue_blocked_jobs", "Jobs over a limit, or that no node can take.", line.known - line.queued)
         about = "For how long the oldest job in the queue has waited."

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from typing import Any
 
 import msgspec
+import trio
 from starlette.responses import Response, StreamingResponse
 
 from node.api import node_documents
@@ -18,6 +20,7 @@ from node.api.services import Services
 from node.errors import InvalidValue, NotFound, NotNow, shorten
 from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage
 from scheduler.job_list import JobFilter
+from scheduler.model.events import Drain, SetAccepting
 from scheduler.model.job import State
 from scheduler.model.wording import did_you_mean
 from scheduler.snapshot import JOBS_PER_PAGE_MAX, NodeSnapshot
@@ -126,7 +129,7 @@ async def accepting(context: RequestContext, body: AcceptingBody) -> NodeOrderDo
 
 
 async def _accept(context: RequestContext, accepting: bool, reason: str = "") -> NodeOrderDocument:
-    await context.services.jobs.set_accepting(accepting, by=context.principal.name, reason=reason)
+    await context.services.jobs.ask(SetAccepting(accepting, context.principal.name, reason, time.time()))
     return NodeOrderDocument(node=context.services.node, accepting=accepting)
 
 
@@ -141,7 +144,8 @@ async def _accept(context: RequestContext, accepting: bool, reason: str = "") ->
 async def drain(context: RequestContext) -> DrainedDocument:
     """Have a node take nothing new, and send away what it has."""
     deadline_s, reason = context.seconds("deadline_s"), context.text("reason")
-    stranded = await context.services.jobs.drain(deadline_s, by=context.principal.name, reason=reason)
+    stranded = context.services.jobs.machine.without_other_place(trio.current_time())
+    await context.services.jobs.ask(Drain(deadline_s, time.time(), context.principal.name, reason))
     specs = ((each.owner, each.spec) for each in stranded)
     services = Counter((owner, spec.service.name if spec.service is not None else spec.name) for owner, spec in specs)
     warnings = [
@@ -160,7 +164,9 @@ async def drain(context: RequestContext) -> DrainedDocument:
 )
 async def snapshot(context: RequestContext) -> NodeSnapshot:
     """Return a page of a node's unfinished jobs and of what it holds, for those who plan."""
-    return context.services.jobs.snapshot(context.integer("after"), context.integer("count"))
+    return context.services.jobs.machine.snapshot(
+        trio.current_time(), context.integer("after"), context.integer("count")
+    )
 
 
 @route(

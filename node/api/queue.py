@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import trio
 from starlette.responses import Response
 
 from node.api import render
@@ -35,9 +36,9 @@ async def show(context: RequestContext) -> Any:
     count = context.integer("count")
 
     async def answer() -> QueueDocument:
-        principal, jobs = context.principal, context.services.jobs
-        shown = [_row(each) for each in jobs.queue(None if principal.operator else principal.name, count)]
-        waiting = jobs.queue_length().known
+        principal, machine, now = context.principal, context.services.jobs.machine, trio.current_time()
+        shown = [_row(each) for each in machine.waiting(now, None if principal.operator else principal.name, count)]
+        waiting = machine.queue_length(now).known
         return QueueDocument(leader=context.services.node, waiting=waiting, jobs=shown)
 
     told = await at_leader(context, answer)

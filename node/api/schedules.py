@@ -21,7 +21,7 @@ from node.api.service_routes import named
 from node.api.warnings import warnings_of
 from node.errors import InvalidValue
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.events import ScheduleStep
+from scheduler.model.events import ScheduleStep, SteerSchedule
 from scheduler.model.job import JobSpec
 from scheduler.model.schedule import Missed, Overlap, Schedule, ScheduleView
 
@@ -131,7 +131,7 @@ async def run(context: RequestContext) -> ScheduleDocument:
 
 async def _steer(context: RequestContext, step: ScheduleStep) -> ScheduleDocument:
     key = "/".join(named(context))
-    return document(await context.services.jobs.steer_schedule(key, step, by=context.principal.name))
+    return document(await context.services.jobs.ask(SteerSchedule(key, step, time.time(), context.principal.name)))
 
 
 def document(view: ScheduleView) -> ScheduleDocument:

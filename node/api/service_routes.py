@@ -6,8 +6,8 @@ Users see and change their own services; operators name another user's by `owner
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -24,15 +24,13 @@ from node.api.routes import Answer, route
 from node.errors import InvalidValue, NotPermitted
 from node.security.tokens import check_user_name
 from scheduler.model.errors import InvalidSpec
+from scheduler.model.events import RemoveService, RollBackService, ScaleService, ServiceEvent
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.job_warning import JobWarning
 from scheduler.model.service import REPLICAS_MAX, InstanceView, ServiceView, service_key
 from scheduler.model.wording import first_of
 from scheduler.services.projects import project_of
 from scheduler.settings.privilege import as_users_may
-
-if TYPE_CHECKING:
-    from node.machine.service_control import ServiceControl
 
 NAME_LENGTH_MAX = 100
 NAMED_MAX = 10
@@ -126,7 +124,7 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
 @route("DELETE /v1/services/{name}", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
 async def remove(context: RequestContext) -> Any:
     """End all instances of a service, and forget it."""
-    return await _steer(context, lambda services, key, by: services.remove(key, by=by))
+    return await _steer(context, RemoveService)
 
 
 @route("POST /v1/services/{name}/scale", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
@@ -134,19 +132,19 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
     """Have so many instances of a service."""
     if not 0 <= body.replicas <= REPLICAS_MAX:
         raise InvalidValue("replicas", body.replicas, f"expected a number from 0 to {REPLICAS_MAX}")
-    return await _steer(context, lambda services, key, by: services.scale(key, body.replicas, by=by))
+    return await _steer(context, lambda key, by: ScaleService(key, body.replicas, by))
 
 
 @route("POST /v1/services/{name}/restart", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
 async def restart(context: RequestContext) -> Any:
     """Have new instances of what a service runs, as carefully as of any new version."""
-    return await _steer(context, lambda services, key, by: services.restart(key, by=by))
+    return await _steer(context, context.services.services.restart_of)
 
 
 @route("POST /v1/services/{name}/rollback", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
 async def roll_back(context: RequestContext, body: RollBackBody = _TO_THE_ONE_BEFORE) -> Any:
     """Have a service run the version before again, or a given one."""
-    return await _steer(context, lambda services, key, by: services.roll_back(key, body.version, by=by))
+    return await _steer(context, lambda key, by: RollBackService(key, body.version, by))
 
 
 def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
@@ -193,11 +191,12 @@ def _with_silence(context: RequestContext, view: ServiceView) -> ServiceView:
     return msgspec.structs.replace(view, instances=tuple(instances))
 
 
-async def _steer(context: RequestContext, act: Callable[[ServiceControl, str, str], Awaitable[ServiceView]]) -> Any:
-    services, key = context.services.services, _key(context)
+async def _steer(context: RequestContext, order: Callable[[str, str], ServiceEvent]) -> Any:
+    """Have the keeper carry out the order that is made of the service's key and the caller's name."""
+    key = _key(context)
 
     async def answer() -> ServiceDocument:
-        return document(context, await act(services, key, context.principal.name))
+        return document(context, await context.services.jobs.ask(order(key, context.principal.name)))
 
     return await at_keeper(context, key, answer)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any, Literal
 
 import msgspec
@@ -14,6 +15,7 @@ from node.errors import InvalidValue, NotFound
 from node.volumes import rooms
 from node.volumes.rooms import VolumeRoom
 from scheduler.model import settings
+from scheduler.model.events import SetSetting
 from scheduler.model.notice import NoticeKind
 from scheduler.model.settings import AnySetting, Partition, Setting
 from scheduler.model.wording import did_you_mean
@@ -68,7 +70,7 @@ async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
         await context.services.volumes.set_room(name, value)
         context.tell(NoticeKind.SETTING_CHANGED, f"{kind}/{name} is set")
     else:
-        await context.services.jobs.set_setting(f"{kind}/{name}", value, by=context.principal.name)
+        await context.services.jobs.ask(SetSetting(f"{kind}/{name}", value, time.time(), context.principal.name))
     return document(f"{kind}/{name}", value)
 
 
@@ -83,7 +85,7 @@ async def remove(context: RequestContext) -> SettingNameDocument:
         await context.services.volumes.set_room(context.path("name"), None)
         context.tell(NoticeKind.SETTING_REMOVED, f"{name} is removed")
     else:
-        await context.services.jobs.set_setting(name, None, by=context.principal.name)
+        await context.services.jobs.ask(SetSetting(name, None, time.time(), context.principal.name))
     return SettingNameDocument(context.path("kind"), context.path("name"))
 
 

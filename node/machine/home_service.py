@@ -1,14 +1,14 @@
 """The API's access to the scheduler: jobs of this home, and the state of the cluster.
 
-Adds what the scheduler can't know: wall-clock time, the image that a name means today, and waiting clients.
+Adds what the scheduler can't know: the image that a name means today, sealed secrets, and waiting clients.
 """
 
 from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from typing import cast
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, cast
 
 import msgspec
 import trio
@@ -23,17 +23,8 @@ from scheduler.forecast import Forecast
 from scheduler.home.explain import Explanation
 from scheduler.home.updates import UpdateStatus
 from scheduler.model.events import (
-    CancelJob,
-    Drain,
-    EndOrphans,
-    HoldJob,
-    ReleaseJob,
-    RequeueJob,
-    ScheduleStep,
-    SetAccepting,
+    Event,
     SetSchedule,
-    SetSetting,
-    SteerSchedule,
     SubmitJob,
     SubmitJobs,
     UpdateJob,
@@ -41,11 +32,7 @@ from scheduler.model.events import (
 from scheduler.model.job import JobSpec, State
 from scheduler.model.ranges import Ranges
 from scheduler.model.schedule import Schedule, ScheduleView
-from scheduler.model.settings import AnySetting
 from scheduler.model.spec.user import HOST_IMAGE
-from scheduler.model.task import Allocation
-from scheduler.snapshot import NodeSnapshot
-from scheduler.views import QueueLength, WaitingView
 
 
 class HomeService:
@@ -62,8 +49,9 @@ class HomeService:
         require_space: Callable[[], None] = lambda: None,
     ) -> None:
         """`require_space` raises DiskFull where nothing new can be kept."""
-        self._driver = driver
         self.machine = driver.machine
+        self.ask: Callable[[Event], Awaitable[Any]] = driver.ask
+        """Gives the machine an order that needs nothing added, and returns its answer once that is durable."""
         self._images = images
         self._secrets = secrets
         self._image_required = image_required
@@ -79,7 +67,7 @@ class HomeService:
         """
         self._require_space_for(owner, key)
         spec = await self.resolve_spec(owner, spec)
-        job_id = await self._driver.ask(SubmitJob(owner, spec, time.time(), key))
+        job_id = await self.ask(SubmitJob(owner, spec, time.time(), key))
         assert isinstance(job_id, int)
         return job_id
 
@@ -117,7 +105,7 @@ class HomeService:
             except InvalidValue as error:
                 raise InvalidValue(f"[{place}].{error.field}", error.value, error.expected) from None
             jobs.append(SubmitJob(owner, whole, unix_s, _key_of(key, place)))
-        ids = await self._driver.ask(SubmitJobs(tuple(jobs), unix_s))
+        ids = await self.ask(SubmitJobs(tuple(jobs), unix_s))
         assert isinstance(ids, list)
         return ids
 
@@ -126,55 +114,7 @@ class HomeService:
         be `new` and is not. `test`: change nothing."""
         spec = await self.resolve_spec(schedule.owner, schedule.spec)
         event = SetSchedule(msgspec.structs.replace(schedule, spec=spec), time.time(), new, test, by)
-        return cast("ScheduleView", await self._driver.ask(event))
-
-    async def steer_schedule(self, key: str, step: ScheduleStep, *, by: str) -> ScheduleView:
-        """Pause, resume, run or remove a schedule; UnknownSchedule, NotPossible."""
-        return cast("ScheduleView", await self._driver.ask(SteerSchedule(key, step, time.time(), by)))
-
-    # `by`: the user, for events.
-
-    async def cancel(self, job_id: int, tasks: Ranges = (), *, by: str = "") -> None:
-        """End the job's tasks, or those of these indices; UnknownJob if there is no such job here."""
-        await self._driver.ask(CancelJob(job_id, time.time(), tasks, by))
-
-    async def hold(self, job_id: int, *, operator: bool, tasks: Ranges = (), by: str = "") -> None:
-        """Keep a job from starting anything more; UnknownJob, NotPossible."""
-        await self._driver.ask(HoldJob(job_id, operator, tasks, by))
-
-    async def release(self, job_id: int, *, operator: bool, tasks: Ranges = (), by: str = "") -> None:
-        """Undo a hold; UnknownJob, NotPossible."""
-        await self._driver.ask(ReleaseJob(job_id, operator, tasks, by))
-
-    async def requeue(self, job_id: int, tasks: Ranges = (), *, by: str = "") -> None:
-        """Stop what runs of a job, and line it up again; UnknownJob, NotPossible."""
-        await self._driver.ask(RequeueJob(job_id, tasks, by))
-
-    async def drain(self, deadline_s: float | None, *, by: str = "", reason: str = "") -> Sequence[Allocation]:
-        """Take nothing new, and send away what is here; batch tasks after the deadline, if there is one. Return the
-        tasks of services that have no other place now."""
-        stranded = self.machine.without_other_place(trio.current_time())
-        await self._driver.ask(Drain(deadline_s, time.time(), by, reason))
-        return stranded
-
-    async def end_orphans(self, job_id: int) -> int:
-        """End what runs here of a job that its home no longer knows; return how many tasks that are."""
-        return cast("int", await self._driver.ask(EndOrphans(job_id)))
-
-    async def set_setting(self, name: str, value: AnySetting | None, *, by: str = "") -> None:
-        """Set (None: remove) one of the cluster's settings; InvalidSpec."""
-        await self._driver.ask(SetSetting(name, value, time.time(), by))
-
-    def queue(self, owner: str | None, count: int) -> Sequence[WaitingView]:
-        """Return the first waiting jobs in line, of all or of an owner, if this node leads."""
-        return self.machine.waiting(trio.current_time(), owner, count)
-
-    def queue_length(self) -> QueueLength:
-        return self.machine.queue_length(trio.current_time())
-
-    def snapshot(self, after: int, count: int) -> NodeSnapshot:
-        """Return a page of what this node knows for good, from the jobs after that id on."""
-        return self.machine.snapshot(trio.current_time(), after, count)
+        return cast("ScheduleView", await self.ask(event))
 
     async def forecast(self, owner: str, spec: JobSpec) -> Forecast:
         """Return what would become of a job; raises what a submission would."""
@@ -187,9 +127,6 @@ class HomeService:
     def _named(self, spec: JobSpec) -> JobSpec:
         own = self._volumes if spec.files.volumes else None
         return spec if own is None else own.named(self.machine, spec)
-
-    async def set_accepting(self, accepting: bool, *, by: str = "", reason: str = "") -> None:
-        await self._driver.ask(SetAccepting(accepting, by, reason, time.time()))
 
     def explain(self, job_id: int) -> Explanation:
         """Return why the job waits, or where it runs and why there."""
@@ -207,7 +144,7 @@ class HomeService:
 
         Raises InvalidSpec, UnknownJob or NotPossible with nothing changed.
         """
-        revision = await self._driver.ask(UpdateJob(job_id, spec, tasks, by))
+        revision = await self.ask(UpdateJob(job_id, spec, tasks, by))
         while not (view := self.machine.update_status(job_id)).done and view.revision == revision:
             await self._changed(job_id)
         return view

@@ -8,17 +8,17 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
+from typing import cast
 
 import trio
 from msgspec.structs import replace
 from trio.lowlevel import ParkingLot
 
 from node.errors import InvalidValue, NotPermitted
-from node.machine.driver import SchedulerDriver
 from node.machine.home_service import HomeService
 from node.network.listening_ports import listening_ports
 from scheduler.model.errors import UnknownService
-from scheduler.model.events import DeployService, RemoveService, RollBackService, ScaleService, ServiceEvent
+from scheduler.model.events import DeployService
 from scheduler.model.job import JobSpec
 from scheduler.model.service import ServiceView, service_key
 from scheduler.model.spec.networking import Publish
@@ -30,15 +30,13 @@ class ServiceControl:
 
     def __init__(
         self,
-        driver: SchedulerDriver,
         home: HomeService,
         ports: Sequence[int] | None,
         closed: Collection[int],
         address_of: Callable[[str], str] = lambda key: "",
         gateways: Sequence[str] = (),
     ) -> None:
-        self._driver = driver
-        self.machine = driver.machine
+        self.machine = home.machine
         self._home = home
         self._ports = ports
         self._closed = closed
@@ -60,7 +58,7 @@ class ServiceControl:
     ) -> ServiceView:
         """Have a service run this from now on; durable when it returns. With `plan`, say what would happen.
 
-        `by`: the user, here and below, for events.
+        `by`: the user, for events.
 
         Raises InvalidSpec, InvalidValue, UnknownImage, NotPossible, NotPermitted with nothing changed.
         """
@@ -68,25 +66,14 @@ class ServiceControl:
         self._check_ports(publish, operator=operator)
         spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
         spec = await self._home.resolve_spec(owner, spec, self.spec_of(service_key(owner, name)))
-        return await self._ask(DeployService(owner, name, spec, replicas, at_once, time.time(), plan, by))
+        order = DeployService(owner, name, spec, replicas, at_once, time.time(), plan, by)
+        return cast("ServiceView", await self._home.ask(order))
 
-    async def scale(self, key: str, replicas: int, *, by: str = "") -> ServiceView:
-        """Change the number of instances; UnknownService, InvalidSpec."""
-        return await self._ask(ScaleService(key, replicas, by))
-
-    async def restart(self, key: str, *, by: str = "") -> ServiceView:
-        """Have new instances of what it runs; UnknownService."""
+    def restart_of(self, key: str, by: str) -> DeployService:
+        """Return the order to have new instances of what a service runs; UnknownService."""
         service, spec = self.show(key).service, self.spec_of(key)
         assert spec is not None
-        event = DeployService(service.owner, service.name, spec, None, None, time.time(), by=by, again=True)
-        return await self._ask(event)
-
-    async def roll_back(self, key: str, version: int, *, by: str = "") -> ServiceView:
-        """Go back to a version, or (0) to the one before; UnknownService, InvalidSpec, NotPossible."""
-        return await self._ask(RollBackService(key, version, by))
-
-    async def remove(self, key: str, *, by: str = "") -> ServiceView:
-        return await self._ask(RemoveService(key, by))
+        return DeployService(service.owner, service.name, spec, None, None, time.time(), by=by, again=True)
 
     def show(self, key: str) -> ServiceView:
         return self.machine.service(key, trio.current_time())
@@ -114,11 +101,6 @@ class ServiceControl:
         self._waiting.pop(key, ParkingLot()).unpark_all()
 
     # --- inside
-
-    async def _ask(self, event: ServiceEvent) -> ServiceView:
-        view = await self._driver.ask(event)
-        assert isinstance(view, ServiceView)
-        return view
 
     def _check_ports(self, publish: Sequence[Publish], *, operator: bool) -> None:
         """A published port is taken at every node of the cluster, also from other programs that would listen there."""

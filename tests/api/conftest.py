@@ -37,6 +37,17 @@ from scheduler.home.updates import UpdateStatus
 from scheduler.home.usage import JobUsage, UsageRow, UsageTotals
 from scheduler.job_list import EVERY_JOB, JobFilter
 from scheduler.model.errors import NotPossible, UnknownJob
+from scheduler.model.events import (
+    CancelJob,
+    Drain,
+    EndOrphans,
+    Event,
+    HoldJob,
+    ReleaseJob,
+    RequeueJob,
+    SetAccepting,
+    SetSetting,
+)
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.ranges import Ranges
 from scheduler.model.report import Report
@@ -103,14 +114,48 @@ class FakeJobs:
                 raise InvalidValue(f"[{place}].image", spec.image, UnknownImage(spec.image).expected)
         return [await self.submit(owner, spec, f"{key} [{place}]" if key else "") for place, spec in enumerate(specs)]
 
-    async def cancel(self, job_id: int, tasks: Ranges = (), *, by: str = "") -> None:
+    async def ask(self, order: Event) -> object:
         await trio.lowlevel.checkpoint()
-        self.job(job_id)
-        if tasks:
-            self.steered.append(("cancel", job_id, False, *tasks))
-            return
-        self.cancelled.append(job_id)
-        self.move(job_id, state=State.CANCELLED)
+        match order:
+            case CancelJob(job_id, _, tasks) if tasks:
+                self.job(job_id)
+                self.steered.append(("cancel", job_id, False, *tasks))
+            case CancelJob(job_id):
+                self.job(job_id)
+                self.cancelled.append(job_id)
+                self.move(job_id, state=State.CANCELLED)
+            case HoldJob(job_id, operator, tasks):
+                self.steered.append(("hold", job_id, operator, *tasks))
+            case ReleaseJob(job_id, operator, tasks):
+                if not operator:
+                    raise NotPossible(f"job {job_id} is held by an operator")
+                self.steered.append(("release", job_id, operator, *tasks))
+            case RequeueJob(job_id, tasks):
+                self.steered.append(("requeue", job_id, False, *tasks))
+            case Drain(deadline_s):
+                self.drained.append(deadline_s)
+            case SetAccepting(accepting):
+                self.accepting = accepting
+            case SetSetting(name, value):
+                check_setting(name, value)
+                if value is None:
+                    del self.set_things[name]
+                else:
+                    self.set_things[name] = value
+            case EndOrphans(job_id):
+                ended = [task for task in self.held if task.job == job_id and "began anew" in task.home_away]
+                self.held = [task for task in self.held if task not in ended]
+                return len(ended)
+            case _:
+                raise AssertionError(order)
+        return None
+
+    def without_other_place(self, now: float) -> Sequence[Allocation]:
+        return [
+            Allocation(AllocationId(job, 0, 1), self.name, owner, spec)
+            for job, (owner, spec) in self.specs.items()
+            if spec.kind is JobKind.SERVICE
+        ]
 
     async def update_job(self, job_id: int, spec: JobSpec, tasks: Ranges = (), *, by: str = "") -> UpdateStatus:
         await trio.lowlevel.checkpoint()
@@ -125,43 +170,6 @@ class FakeJobs:
             while not self.job(job_id).state.final:
                 await self.changed.wait()
         return self.job(job_id)
-
-    async def hold(self, job_id: int, *, operator: bool, tasks: Ranges = (), by: str = "") -> None:
-        await trio.lowlevel.checkpoint()
-        self.steered.append(("hold", job_id, operator, *tasks))
-
-    async def release(self, job_id: int, *, operator: bool, tasks: Ranges = (), by: str = "") -> None:
-        await trio.lowlevel.checkpoint()
-        if not operator:
-            raise NotPossible(f"job {job_id} is held by an operator")
-        self.steered.append(("release", job_id, operator, *tasks))
-
-    async def requeue(self, job_id: int, tasks: Ranges = (), *, by: str = "") -> None:
-        await trio.lowlevel.checkpoint()
-        self.steered.append(("requeue", job_id, False, *tasks))
-
-    async def drain(self, deadline_s: float | None, *, by: str = "", reason: str = "") -> Sequence[Allocation]:
-        await trio.lowlevel.checkpoint()
-        self.drained.append(deadline_s)
-        return [
-            Allocation(AllocationId(job, 0, 1), self.name, owner, spec)
-            for job, (owner, spec) in self.specs.items()
-            if spec.kind is JobKind.SERVICE
-        ]
-
-    async def end_orphans(self, job_id: int) -> int:
-        await trio.lowlevel.checkpoint()
-        ended = [task for task in self.held if task.job == job_id and "began anew" in task.home_away]
-        self.held = [task for task in self.held if task not in ended]
-        return len(ended)
-
-    async def set_setting(self, name: str, value: AnySetting | None, *, by: str = "") -> None:
-        await trio.lowlevel.checkpoint()
-        check_setting(name, value)
-        if value is None:
-            del self.set_things[name]
-        else:
-            self.set_things[name] = value
 
     def settings(self) -> Sequence[tuple[str, AnySetting]]:
         return sorted(self.set_things.items())
@@ -185,7 +193,7 @@ class FakeJobs:
         page = tuple(tasks[:count])
         return EndedPage(self.name, page, (page[-1].job, 0) if len(tasks) > count else None)
 
-    def snapshot(self, after: int, count: int) -> NodeSnapshot:
+    def snapshot(self, now: float, after: int, count: int) -> NodeSnapshot:
         ids = sorted(job for job in self.specs if job > after)
         records = [JobRecord(job, *self.specs[job], NOW) for job in ids[:count]]
         return NodeSnapshot(self.name, NOW, tuple(map(JobCopy, records)), ids[count - 1] if len(ids) > count else None)
@@ -196,10 +204,10 @@ class FakeJobs:
     def usage_of_jobs(self) -> Sequence[JobUsage]:
         return [JobUsage(job, "x", "", owner, UsageTotals(attempts=1)) for job, (owner, _) in self.specs.items()]
 
-    def queue(self, owner: str | None, count: int) -> Sequence[WaitingView]:
+    def waiting(self, now: float, owner: str | None, count: int) -> Sequence[WaitingView]:
         return [each for each in self.line if owner in (None, each.owner)][:count]
 
-    def queue_length(self) -> QueueLength:
+    def queue_length(self, now: float) -> QueueLength:
         inside = [each for each in self.line if each.position >= 0]
         oldest_wait_s = max((each.waiting_s for each in inside), default=0.0)
         return QueueLength(len(self.line), len(inside), len(inside), oldest_wait_s)
@@ -218,10 +226,6 @@ class FakeJobs:
 
     def home_of(self, number: int) -> str:
         return self.absent_homes.get(number, "")
-
-    async def set_accepting(self, accepting: bool, *, by: str = "", reason: str = "") -> None:
-        await trio.lowlevel.checkpoint()
-        self.accepting = accepting
 
     def move(
         self,
