@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from node import console
-from node.allocations.host_grants import SCRIPT_CALL
 from node.api import (  # noqa: F401 (each declares the requests that it answers)
     advice,
     events,
@@ -43,7 +44,7 @@ from node.api import (  # noqa: F401 (each declares the requests that it answers
 )
 from node.api.metrics import Monitoring
 from node.api.request import FORWARDED, SealedEndpoint, read_body
-from node.api.routes import ROUTES, Resource
+from node.api.routes import CALLS, ROUTES, Receiver, Resource
 from node.api.rpc import MEDIA_TYPE, carry_out
 from node.api.services import Services
 from node.errors import NotFound
@@ -54,7 +55,7 @@ __all__ = ["ROUTES", "RPC_PATH", "build"]
 
 
 def build(services: Services) -> ASGIApp:
-    """Return the application, and register its calls (`http`, `http.wait`, `log.read`) with the peers."""
+    """Return the application, and register its calls with the peers."""
     routes = [Route(RPC_PATH, RpcEndpoint(services))]
     routes += [Route(path, Resource(services, methods)) for path, methods in ROUTES.items()]
     routes += console.routes()
@@ -69,12 +70,13 @@ def build(services: Services) -> ASGIApp:
     app = Router(routes, redirect_slashes=False, default=_nothing_here)
     for method in (forward.METHOD, forward.WAITING_METHOD):
         services.peers.register(method, forwarded_requests.receiver(app))
-    services.peers.register(SCRIPT_CALL, jobs.script_receiver(services.jobs))
-    services.peers.register(log_pieces.METHOD, log_pieces.receiver(services.logs))
-    services.peers.register(steps.METHOD, steps.receiver(services.logs))
-    exec_sessions.register(services)
-    signals.register(services)
+    for method, receiver in CALLS.items():
+        services.peers.register(method, partial(_receive, services, receiver))
     return app
+
+
+async def _receive(services: Services, receiver: Receiver, _sender: str, payload: bytes) -> bytes:
+    return await receiver(services, payload)
 
 
 async def _nothing_here(scope: Scope, receive: Receive, send: Send) -> None:

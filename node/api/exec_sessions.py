@@ -8,7 +8,8 @@ sealed calls. A session's id names its node, and only the user who opened it can
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 import msgspec
 from starlette.responses import Response
@@ -28,7 +29,7 @@ from node.api.forward import (
 )
 from node.api.parameters import TASK, WAIT, YES, Parameter
 from node.api.request import RequestContext, read_body
-from node.api.routes import BYTES, Answer, route
+from node.api.routes import BYTES, Answer, Receiver, call, route
 from node.api.services import Services
 from node.api.task_logs import ordinal_of
 from node.errors import (
@@ -128,6 +129,7 @@ KINDS: dict[str, type[Exception]] = {
     "not-permitted": NotPermitted,
 }
 
+Asked = TypeVar("Asked", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -236,19 +238,21 @@ async def ask(services: Services, node: str, method: str, request: msgspec.Struc
     return told.payload
 
 
-def telling(handler: Callable[[bytes], Awaitable[bytes]]) -> Callable[[str, bytes], Awaitable[bytes]]:
-    """Wrap a handler so that the caller's errors keep their kind on the way back, over any number of nodes."""
+def telling(method: str, kind: type[Asked]) -> Callable[[Callable[[Services, Asked], Awaitable[bytes]]], Receiver]:
+    """Declare what answers `ask`: the caller's errors keep their kind on the way back, over any number of nodes."""
 
-    async def handle(_sender: str, payload: bytes) -> bytes:
+    async def receive(
+        handler: Callable[[Services, Asked], Awaitable[bytes]], services: Services, payload: bytes
+    ) -> bytes:
         try:
-            return _encode(_Told(payload=await handler(payload)))
+            return _encode(_Told(payload=await handler(services, msgspec.msgpack.decode(payload, type=kind))))
         except (NotFound, Busy, CallerError, UnknownJob) as error:
-            kind = next((kind for kind, known in KINDS.items() if isinstance(error, known)), "refused")
-            return _encode(_Told(kind, str(error)))
+            name = next((name for name, known in KINDS.items() if isinstance(error, known)), "refused")
+            return _encode(_Told(name, str(error)))
         except PeerUnreachable as error:
             return _encode(_Told("busy", str(error), away=(error.node, error.why)))  # as earlier releases read it
 
-    return handle
+    return lambda handler: call(method)(partial(receive, handler))
 
 
 def find_running(services: Services, caller: Principal, job: int, index: int) -> tuple[str, AllocationId]:
@@ -272,53 +276,41 @@ def _check_account(job: JobView, caller: Principal) -> None:
         )
 
 
-def register(services: Services) -> None:
-    """Register the calls of other nodes: to this one as the home of jobs, and as the node where containers run."""
+@telling(OPEN, _Open)
+async def _open_at_home(services: Services, request: _Open) -> bytes:
+    caller = Principal(request.user, request.role)
+    node, id = find_running(services, caller, request.job, request.index)
+    _check_account(services.jobs.machine.job(id.job, 0, 0), caller)
+    token = await ask(services, node, START, _Start(id, request.user, request.exec_request, request.access))
+    return f"{token.decode()}~{node}".encode()
+
+
+@telling(START, _Start)
+async def _start_here(services: Services, request: _Start) -> bytes:
+    container, access = str(request.allocation), request.access
+    return (await services.exec_sessions.open(request.user, container, request.exec_request, access)).encode()
+
+
+@telling(LIVE, _Live)
+async def _freeze_here(services: Services, request: _Live) -> bytes:
+    await services.exec_sessions.set_frozen(str(request.allocation), request.frozen)
+    return b""
+
+
+@telling(USE, _Use)
+async def _use_here(services: Services, request: _Use) -> bytes:
     sessions = services.exec_sessions
-
-    async def open_(payload: bytes) -> bytes:
-        request = decode(payload, _Open)
-        caller = Principal(request.user, request.role)
-        node, id = find_running(services, caller, request.job, request.index)
-        _check_account(services.jobs.machine.job(id.job, 0, 0), caller)
-        token = await ask(services, node, START, _Start(id, request.user, request.exec_request, request.access))
-        return f"{token.decode()}~{node}".encode()
-
-    async def start(payload: bytes) -> bytes:
-        request = decode(payload, _Start)
-        container, access = str(request.allocation), request.access
-        return (await sessions.open(request.user, container, request.exec_request, access)).encode()
-
-    async def live(payload: bytes) -> bytes:
-        request = decode(payload, _Live)
-        await sessions.set_frozen(str(request.allocation), request.frozen)
-        return b""
-
-    async def use(payload: bytes) -> bytes:
-        request = decode(payload, _Use)
-        match request.step:
-            case "write":
-                taken = await sessions.write(request.user, request.token, request.offset, request.data, request.ended)
-                return b"%d" % taken
-            case "read":
-                wait_s = request.wait_s
-                return _encode(await sessions.read(request.user, request.token, request.offset, request.stderr, wait_s))
-            case "control":
-                await sessions.control(request.user, request.token, request.control)
-            case "close":
-                await sessions.close(request.user, request.token)
-            case _:
-                raise InvalidValue("step", request.step, "expected a step of this version")
-        return b""
-
-    services.peers.register(OPEN, telling(open_))
-    services.peers.register(START, telling(start))
-    services.peers.register(USE, telling(use))
-    services.peers.register(LIVE, telling(live))
-
-
-def decode(payload: bytes, kind: type[Any]) -> Any:
-    try:
-        return msgspec.msgpack.decode(payload, type=kind)
-    except msgspec.DecodeError:
-        raise InvalidValue("request", "", "expected a request of this version") from None
+    match request.step:
+        case "write":
+            taken = await sessions.write(request.user, request.token, request.offset, request.data, request.ended)
+            return b"%d" % taken
+        case "read":
+            wait_s = request.wait_s
+            return _encode(await sessions.read(request.user, request.token, request.offset, request.stderr, wait_s))
+        case "control":
+            await sessions.control(request.user, request.token, request.control)
+        case "close":
+            await sessions.close(request.user, request.token)
+        case _:
+            raise InvalidValue("step", request.step, "expected a step of this version")
+    return b""

@@ -7,12 +7,11 @@ looks like one that does not exist, so that ids tell nothing.
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from node.allocations.host_grants import SCRIPT_CALL
 from node.api import queue, render
 from node.api.documents import (
     ExplanationDocument,
@@ -31,7 +30,8 @@ from node.api.own_homes import require_own_homes
 from node.api.parameters import STRICT, TASKS, WAIT, YES, Parameter
 from node.api.plain_processes import ignored_image, image_warnings
 from node.api.request import RequestContext
-from node.api.routes import Answer, route
+from node.api.routes import Answer, call, route
+from node.api.services import Services
 from node.api.warnings import WARNINGS_MAX, warnings_of
 from node.errors import InvalidValue, NotFound
 from scheduler.model.errors import InvalidSpec
@@ -41,9 +41,6 @@ from scheduler.model.job_warning import JobWarning, code_of
 from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
 from scheduler.model.spec.user import GROUPS_MAX, HOST_IMAGE
 from scheduler.settings.privilege import as_users_may
-
-if TYPE_CHECKING:
-    from node.machine.home_service import HomeService
 
 TASKS_SHOWN_MAX = 10_000
 KEY_LENGTH_MAX = 200
@@ -201,12 +198,9 @@ async def script(context: RequestContext) -> Response:
     return Response(text, media_type="text/plain; charset=utf-8")
 
 
-def script_receiver(jobs: HomeService) -> Callable[[str, bytes], Awaitable[bytes]]:
-    """Return the handler of the call `job.script`: the text for an id, where it is too large to come with a task."""
-
-    async def handle(_sender: str, payload: bytes) -> bytes:
-        if not payload.isdigit():
-            raise InvalidValue("job", payload[:20].decode("ascii", "replace"), "expected a job's id")
-        return jobs.machine.script(int(payload)).encode()
-
-    return handle
+@call(SCRIPT_CALL)
+async def send_script(services: Services, payload: bytes) -> bytes:
+    """Return the text for a job's id, where it is too large to come with a task."""
+    if not payload.isdigit():
+        raise InvalidValue("job", payload[:20].decode("ascii", "replace"), "expected a job's id")
+    return services.jobs.machine.script(int(payload)).encode()

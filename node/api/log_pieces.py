@@ -6,13 +6,14 @@ those of `both` streams are one number that may need more than 64 bits (stdout's
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
 import trio
 
 from node.api.request import WAIT_S_MAX
+from node.api.routes import call
+from node.api.services import Services
 from node.runtime.log_times import LINE_BYTES_MAX, stamped
 from node.runtime.protocol import STREAMS, Stream
 from scheduler.model.task import AllocationId
@@ -92,16 +93,6 @@ def join_offsets(offsets: dict[Stream, int]) -> str:
     return str(offsets["stderr"] << OFFSET_BITS | offsets["stdout"])
 
 
-def receiver(logs: LogReader) -> Callable[[str, bytes], Awaitable[bytes]]:
-    """Return the handler of `log.read`, which reads the output of this node's containers."""
-
-    async def handle(_sender: str, payload: bytes) -> bytes:
-        request = _decode_read(payload)
-        return encode(await read(logs, request))
-
-    return handle
-
-
 async def read(logs: LogReader, request: ReadLog) -> Piece:
     """Return the next piece of a container's output, waiting for one if asked to."""
     deadline = trio.current_time() + min(request.wait_s, WAIT_S_MAX)
@@ -150,3 +141,9 @@ async def _stamped(
     notes = logs.notes(id, stream, chunk.offset, chunk.offset + len(data))
     text, used = stamped(data, chunk.offset, notes, bytes_max, last=ended or broken)
     return text, chunk.offset + used, ended and not broken and used == len(data)
+
+
+@call(METHOD)
+async def send_piece(services: Services, payload: bytes) -> bytes:
+    """Read the output of a container of this node."""
+    return encode(await read(services.logs, _decode_read(payload)))

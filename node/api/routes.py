@@ -1,7 +1,8 @@
 """Declares the API's requests, each once: above the function that answers it.
 
 `@route("GET /v1/queue", ...)` has the path and the query parameters. The function's signature says which body it takes
-and what it answers with; its text is for the description of the API (openapi.py).
+and what it answers with; its text is for the description of the API (openapi.py). `@call` does the same for what other
+nodes ask on a caller's behalf.
 """
 
 from __future__ import annotations
@@ -120,6 +121,16 @@ def route(
         return handler
 
     return declare
+
+
+Receiver = Callable[[Services, bytes], Awaitable[bytes]]
+CALLS: dict[str, Receiver] = {}
+"""The calls of other nodes that the API answers."""
+
+
+def call(method: str) -> Callable[[Receiver], Receiver]:
+    """Declare the function below as what answers another node's call, from payload to payload."""
+    return partial(CALLS.setdefault, method)
 
 
 class Resource:

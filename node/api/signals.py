@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from node.api.documents import TasksChangedDocument
-from node.api.exec_sessions import ask, decode, telling
+from node.api.exec_sessions import ask, telling
 from node.api.forward import at_home
 from node.api.parameters import TASKS
 from node.api.request import RequestContext
@@ -99,12 +99,7 @@ def _name(text: str) -> str:
     return word
 
 
-def register(services: Services) -> None:
-    """Register the call by which homes have this node signal its containers."""
-
-    async def send(payload: bytes) -> bytes:
-        request = decode(payload, _Signal)
-        containers = [str(each) for each in request.allocations]
-        return b"%d" % await services.exec_sessions.signal(containers, request.name, request.whom)
-
-    services.peers.register(METHOD, telling(send))
+@telling(METHOD, _Signal)
+async def _signal_here(services: Services, request: _Signal) -> bytes:
+    containers = [str(each) for each in request.allocations]
+    return b"%d" % await services.exec_sessions.signal(containers, request.name, request.whom)

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -14,16 +12,14 @@ from node.api.forward import FORWARD_TIMEOUT_S, at_home
 from node.api.parameters import TASKS
 from node.api.render import shown
 from node.api.request import RequestContext
-from node.api.routes import MISSING, route
+from node.api.routes import MISSING, call, route
+from node.api.services import Services
 from node.errors import Busy, PeerRefused, PeerUnreachable
 from node.runtime.steps import Step, TaskSteps
 from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.ranges import has
 from scheduler.model.task import AllocationId
 from scheduler.views import TaskView
-
-if TYPE_CHECKING:
-    from node.allocations.log_reading import LogReader
 
 METHOD = "steps.read"
 NOTHING = TaskSteps()
@@ -73,11 +69,7 @@ def _step(step: Step, nodes: list[str]) -> StepDocument:
     return shown(StepDocument, step, nodes=[nodes[place] for place in step.nodes if place < len(nodes)])
 
 
-def receiver(logs: LogReader) -> Callable[[str, bytes], Awaitable[bytes]]:
-    """Return the handler of `steps.read`, which reads the lists of this node's containers."""
-
-    async def handle(_sender: str, payload: bytes) -> bytes:
-        ids = _decode_ids(payload)
-        return _encode(await trio.to_thread.run_sync(logs.steps, ids))
-
-    return handle
+@call(METHOD)
+async def send_steps(services: Services, payload: bytes) -> bytes:
+    """Read the lists of this node's containers."""
+    return _encode(await trio.to_thread.run_sync(services.logs.steps, _decode_ids(payload)))

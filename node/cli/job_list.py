@@ -32,7 +32,7 @@ def asks(asked: dict[str, Any] | None) -> list[str]:
 def print_jobs(agents: Agents, *, as_json: bool = False, **wanted: str | int | None) -> None:
     """Print the jobs of all homes that answer, and name the other homes."""
     answer = agents.get("/v1/jobs", **wanted)  # type: ignore[arg-type]
-    missing, listed = answer.headers.get("x-fofoca-missing", ""), "jobs submitted there are not listed"
+    missing, listed = answer.missing, "jobs submitted there are not listed"
     if missing and not wanted.get("limit"):
         with suppress(ApiProblem):  # of a home that is merely slow nobody else tells
             answer = agents.get("/v1/jobs", whole=1, **wanted)  # type: ignore[arg-type]

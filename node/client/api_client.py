@@ -49,6 +49,11 @@ class Answer(NamedTuple):
     def json(self) -> Any:
         return json.loads(self.body)
 
+    @property
+    def missing(self) -> str:
+        """The nodes that did not tell their part of the answer, with commas between."""
+        return self.headers.get("x-fofoca-missing", "")
+
 
 def url_of(text: str) -> str:
     """Return an agent's address as a URL, also where a part of one is written: `n1`, `n1:8642`, `fd77::1`, a path."""

@@ -142,7 +142,7 @@ def token_revoke(ids: tuple[str, ...]) -> None:
     """
     for each in ids:
         answer = _revoke(each, connect.agents())
-        if missing := answer.headers.get("x-fofoca-missing"):
+        if missing := answer.missing:
             print(f"fofoca: {missing} did not answer, and will hear of it later", file=sys.stderr)
         if not answer.json().get("name"):
             print("fofoca: no node has seen this token; if there is one, it opens nothing now", file=sys.stderr)

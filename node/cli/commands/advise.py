@@ -28,7 +28,7 @@ def advise(apply: bool, as_json: bool) -> None:
     """
     agents = connect.agents()
     answer = agents.get("/v1/advice")
-    if missing := answer.headers.get("x-fofoca-missing", ""):
+    if missing := answer.missing:
         print(f"fofoca: no answer from {missing}; what runs there is not counted", file=sys.stderr)
     rows: list[dict[str, Any]] = answer.json()
     advised = sorted(filter(_is_worth_it, rows), key=lambda row: -_freed(row)["cpu_milli"])

@@ -87,7 +87,7 @@ def _past(agents: Agents, wanted: Query, limit: int | None) -> tuple[list[dict[s
         page = answer.json()
         after = str(answer.headers["x-next-after"])
         newest += page
-        missing = answer.headers.get("x-fofoca-missing", missing)
+        missing = answer.missing or missing
         if "since" not in wanted or len(page) < PAGE:
             break
     if missing:

@@ -96,7 +96,7 @@ def _print_top(agents: Agents) -> None:
     output.print_table(["JOB", "NAME", "OWNER", "STATE", "TASKS", *ASKS], rows)
     if len(jobs) > len(rows):
         print(f"... and {len(jobs) - len(rows)} older ones")
-    if missing := answer.headers.get("x-fofoca-missing", ""):
+    if missing := answer.missing:
         print(f"no answer from {missing}; their jobs are not in this list")
 
 
@@ -147,7 +147,7 @@ def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
         _print_csv(chosen, sums)
     else:
         _print_usage(chosen, sums)
-    if missing := answer.headers.get("x-fofoca-missing", ""):
+    if missing := answer.missing:
         print(f"fofoca: no answer from {missing}; what their jobs used is not in this list", file=sys.stderr)
 
 

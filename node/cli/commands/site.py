@@ -15,7 +15,6 @@ from node.cli.names import SITE
 if TYPE_CHECKING:
     from node.client.api_client import Agents
 
-MISSING_HEADER = "x-fofoca-missing"
 KEY = "KEY"
 RESTART_S, LOOK_S = 180.0, 0.5
 STAYS = "it stays what it was"
@@ -40,7 +39,7 @@ def list_sites(owner: str | None, as_json: bool) -> None:
         output.print_json(answer.json())
     else:
         _print_sites(answer.json())
-    if missing := answer.headers.get(MISSING_HEADER, ""):
+    if missing := answer.missing:
         raise CommandError(
             f"sites of the keepers {missing.replace(',', ', ')} are missing here: no answer", TASK_FAILED
         )
