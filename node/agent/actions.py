@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-
-import msgspec
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
 
 from node import logs
 from node.allocations.memory_watch import MemoryWatch
@@ -45,7 +46,8 @@ ORPHANS_NAMED_MAX = 20
 log = logs.get("allocations")
 
 
-class ActionHandlers(msgspec.Struct):
+@dataclass
+class ActionHandlers:
     """Passes each of the scheduler's actions to the part of the node that carries it out."""
 
     runner: AllocationRunner
@@ -64,43 +66,34 @@ class ActionHandlers(msgspec.Struct):
         self.notifier.tell(notices)
 
     def perform(self, action: Action) -> None:
-        """Carry out one action; everything slow goes on in the background."""
-        match action:
-            case Send():
-                self.outbox.send(action.to, action.message)
-            case Publish():
-                self.publish(action.key, action.value, action.load)
-            case JobChanged():
-                self.home.changed(action.job_id)
-            case ServiceChanged():
-                self.service_changed(action.key)
-            case TimelinesChanged():
-                self.set_timelines(action.timelines)
-            case OrphansChanged():
-                _log_orphans(action)
-            case StartContainer():
-                self.runner.start(action.allocation, action.lease_until_s)
-            case RenewLease():
-                self.runner.renew(action.id, action.until_s)
-            case UpdateContainer():
-                self.runner.change(action.allocation, action.revision)
-            case FreezeContainer() | ThawContainer():
-                self.runner.freezer.perform(action)
-            case StopContainer():
-                self.runner.stop(action.id, action.grace_s, action.why)
-            case RemoveContainer():
-                self.runner.remove(action.id)
-            case CapMemory() | SwapOut() | WeighContainer():
-                if self.memory is not None:
-                    self.memory.perform(action)
-            case StartRange():
-                self.runner.ranges.start(action.range)
-            case ShortenRange():
-                self.runner.ranges.shorten(action.id, action.keep)
-            case RemoveRange():
-                self.runner.ranges.remove(action.id)
-            case _:
-                self.sites.perform(action)
+        """Carry out one action; everything slow goes on in the background. What has no row is about a site."""
+        self._table.get(type(action), self.sites.perform)(action)
+
+    @cached_property
+    def _table(self) -> dict[type[Action], Callable[[Any], object]]:
+        runner = self.runner
+        squeeze = self.memory.perform if self.memory is not None else lambda _: None
+        return {
+            Send: lambda order: self.outbox.send(order.to, order.message),
+            Publish: lambda order: self.publish(order.key, order.value, order.load),
+            JobChanged: lambda change: self.home.changed(change.job_id),
+            ServiceChanged: lambda change: self.service_changed(change.key),
+            TimelinesChanged: lambda change: self.set_timelines(change.timelines),
+            OrphansChanged: _log_orphans,
+            StartContainer: lambda order: runner.start(order.allocation, order.lease_until_s),
+            RenewLease: lambda order: runner.renew(order.id, order.until_s),
+            UpdateContainer: lambda order: runner.change(order.allocation, order.revision),
+            FreezeContainer: runner.freezer.perform,
+            ThawContainer: runner.freezer.perform,
+            StopContainer: lambda order: runner.stop(order.id, order.grace_s, order.why),
+            RemoveContainer: lambda order: runner.remove(order.id),
+            CapMemory: squeeze,
+            SwapOut: squeeze,
+            WeighContainer: squeeze,
+            StartRange: lambda order: runner.ranges.start(order.range),
+            ShortenRange: lambda order: runner.ranges.shorten(order.id, order.keep),
+            RemoveRange: lambda order: runner.ranges.remove(order.id),
+        }
 
 
 def _log_orphans(change: OrphansChanged) -> None:

@@ -138,10 +138,9 @@ class FakeJobs:
                 self.accepting = accepting
             case SetSetting(name, value):
                 check_setting(name, value)
-                if value is None:
-                    del self.set_things[name]
-                else:
-                    self.set_things[name] = value
+                self.set_things = {
+                    key: each for key, each in (self.set_things | {name: value}).items() if each is not None
+                }
             case EndOrphans(job_id):
                 ended = [task for task in self.held if task.job == job_id and "began anew" in task.home_away]
                 self.held = [task for task in self.held if task not in ended]
