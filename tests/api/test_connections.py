@@ -12,6 +12,7 @@ from starlette.types import Receive, Scope, Send
 
 from node.api import server
 from node.http.streams import BufferedStream
+from tests.api.conftest import loaded
 
 
 async def hello(scope: Scope, receive: Receive, send: Send) -> None:
@@ -28,7 +29,9 @@ async def test_a_client_that_goes_gives_its_place_to_the_next(tmp_path: Path, mo
     monkeypatch.setattr(server, "LOCAL_CONNECTIONS_MAX", 2)
     path = tmp_path / "socket"
     async with trio.open_nursery() as nursery:
-        await nursery.start(server.serve, hello, no_calls, server.Listening(host="127.0.0.1", port=0, socket_path=path))
+        await nursery.start(
+            server.serve, loaded(hello), no_calls, server.Listening(host="127.0.0.1", port=0, socket_path=path)
+        )
         with trio.fail_after(server.KEEP_ALIVE_S / 2):
             for _ in range(6):
                 async with await trio.open_unix_socket(path) as stream:

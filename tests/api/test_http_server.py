@@ -11,6 +11,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
 from node.api import server
+from tests.api.conftest import loaded
 
 GET = b"GET /a%20b?c=d HTTP/1.1\r\nHost: x\r\n"
 CHUNKED = b"POST /chunks HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n"
@@ -58,7 +59,7 @@ async def exchange(path: Path, app: App, *pieces: bytes, until: bytes) -> bytes:
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             where = server.Listening(host="127.0.0.1", port=0, socket_path=path / "socket")
-            await nursery.start(server.serve, app, None, where)
+            await nursery.start(server.serve, loaded(app), None, where)
             async with await trio.open_unix_socket(path / "socket") as stream:
                 for piece in pieces:
                     await stream.send_all(piece)
