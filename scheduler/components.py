@@ -1,6 +1,6 @@
 """Builds the parts of one node's scheduler and connects them: the three roles, sites, services and schedules.
 
-Knows which part needs which others. May not know: events and messages (`scheduler.py`).
+Knows which part needs which others. May not know: events and messages (`scheduler/scheduler.py`).
 """
 
 from __future__ import annotations

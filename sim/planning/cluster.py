@@ -98,6 +98,11 @@ class Cluster(NamedTuple):
         """All whole cores."""
         return sum(each.cpu_milli // 1000 * each.count for each in self.types)
 
+    @property
+    def price(self) -> float:
+        """What all nodes cost an hour."""
+        return sum(each.price * each.count for each in self.types)
+
     def scaled(self, share: float) -> Cluster:
         """Return the same with so many times the nodes of each type."""
         return Cluster(tuple(each.with_count(round(each.count * share)) for each in self.types))

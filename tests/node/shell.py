@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
@@ -77,12 +77,14 @@ class Node:
     ledger: MemoryLedger
     effects: SchedulerDriver = field(init=False)
     done: list[Action] = field(default_factory=list)
+    watcher: Callable[[Action], None] = lambda action: None
 
     def __post_init__(self) -> None:
         machine = Scheduler(SchedulerConfig(), "n1", number=1, boot_epoch=1, seed=0)
         self.effects = SchedulerDriver(machine, self.ledger)
 
     def perform(self, action: Action) -> None:
+        self.watcher(action)
         self.done.append(action)
         if isinstance(action, Send) and action.to == "n1":
             self.effects.received("n1", action.message)

@@ -37,14 +37,12 @@ class Images:
 
 def home_of(node: Node, *, image_required: bool = False) -> HomeService:
     home = HomeService(node.effects, cast(ImageExchange, Images()), JobSecrets(None), image_required=image_required)
-    perform = node.perform
 
-    def and_wake(action: Action) -> None:
-        perform(action)
+    def wake(action: Action) -> None:
         if isinstance(action, JobChanged):
             home.changed(action.job_id)
 
-    node.effects._perform = and_wake
+    node.watcher = wake
     return home
 
 

@@ -44,14 +44,12 @@ async def test_an_id_is_given_only_once_the_job_is_in_the_ledger(autojump_clock:
 async def test_a_container_starts_only_after_its_allocation_is_in_the_ledger(autojump_clock: trio.abc.Clock) -> None:
     ledger = CountingLedger(commit_delay_s=1.0)
     async with running(ledger) as node:
-        perform = node.perform
 
         def checked(action: Any) -> None:
             if isinstance(action, StartContainer):
                 assert str(action.allocation.id) in ledger.durable["allocations"]
-            perform(action)
 
-        node.effects._perform = checked
+        node.watcher = checked
         await node.submit()
         await trio.sleep(10)
         assert len(node.of(StartContainer)) == 1

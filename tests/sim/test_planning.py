@@ -51,7 +51,7 @@ def test_a_cluster_is_any_mix_of_types(tmp_path: Path) -> None:
     cluster = read_cluster(write(tmp_path, CLUSTER))
     assert [spec.name for spec in cluster.specs] == ["big-1", "big-2", "small-1", "small-2", "small-3"]
     assert (cluster.specs[0].memory_mib, cluster.specs[2].cpu_milli) == (262_144, 1500)
-    assert (cluster.processors, sum(each.price * each.count for each in cluster.types)) == (131, 7.5)
+    assert (cluster.processors, cluster.price) == (131, 7.5)
 
 
 @pytest.mark.parametrize(

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from node.cli import exit_codes, output
 from node.cli.exit_codes import CommandError
+from node.cli.progress import progress_line
 from node.cli.sim.inputs import document, filter_option, strict_option, tell
 from node.cli.sim.own_queue import Settings, leave_out_refused, read_settings, settings_option, usable, without_nodes
 
@@ -26,9 +26,9 @@ AMPLE = 1000
 
 @click.command(short_help="Find the fewest nodes that meet a target.")
 @click.argument("trace", required=False, metavar="[TRACE]")
-@click.option("--target", "targets", multiple=True, required=True, metavar="FIGURE<VALUE",
+@click.option("--target", "target_texts", multiple=True, required=True, metavar="FIGURE<VALUE",
               help="A goal, such as 'p95_wait<10m' or 'refused<0.1%'; may be repeated.")  # fmt: skip
-@click.option("--node-type", "types", multiple=True, metavar="NAME:KEY=VALUE,...",
+@click.option("--node-type", "type_texts", multiple=True, metavar="NAME:KEY=VALUE,...",
               help="A type on offer: big:cpu=64,memory=256G,price=3.2 (also gpus, model); may be repeated. "
               "[default: nodes of one processor]")  # fmt: skip
 @click.option("--policy", default=None, metavar="NAME", help="As for `sim run`.  [default: easy, best-fit]")
@@ -41,7 +41,11 @@ AMPLE = 1000
 @filter_option
 @strict_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def size(trace: str | None, targets: tuple[str, ...], types: tuple[str, ...], **options: Any) -> None:
+def size(
+    trace: str | None, target_texts: Sequence[str], type_texts: Sequence[str], policy: str | None, pods: str | None,
+    mapping: str | None, resamples: int, confidence: float, as_json: bool, strong: str, strict: bool,
+    settings: str | None,
+) -> None:  # fmt: skip
     """Find the fewest nodes that meet the targets, by bisection, on the trace and on resamples of it.
 
     \b
@@ -52,14 +56,6 @@ def size(trace: str | None, targets: tuple[str, ...], types: tuple[str, ...], **
     With several node types and prices it looks for the cheapest mix. Ctrl-C shows what was tried (exit code 130).
     """
 
-    _size(trace, targets, types, **options)
-
-
-def _size(
-    trace: str | None, target_texts: Sequence[str], type_texts: Sequence[str], policy: str | None, pods: str | None,
-    mapping: str | None, resamples: int, confidence: float, as_json: bool, strong: str, strict: bool,
-    settings: str | None,
-) -> None:  # fmt: skip
     from sim.planning.sizing import size as search
     from sim.planning.targets import parse_target
     from sim.planning.trials import BATCH_FIGURES, NODE_FIGURES
@@ -85,7 +81,14 @@ def _size(
         judge, start, said = _nodes(pods, mapping, policy or "best-fit", types, inputs, strict)
     tried: list[Trial] = []
     try:
-        sizing = search(_told(judge, types, as_json), types, targets, confidence, start, tried.append)
+        with progress_line() as show:
+
+            def trying(fleet: tuple[int, ...]) -> Sequence[Mapping[str, float]] | None:
+                if not as_json:
+                    show(f"trying {_fleet(types, fleet)}")  # a search can take minutes
+                return judge(fleet)
+
+            sizing = search(trying, types, targets, confidence, start, tried.append)
     except KeyboardInterrupt:
         _print_trials(tried, types, as_json, resamples)
         raise CommandError("interrupted; these sizes were tried", exit_codes.INTERRUPTED) from None
@@ -117,7 +120,6 @@ def _batch(
     """`on_nodes`: the agents' own queue knows the types' nodes, and not only their processors."""
     from sim.errors import BadValue
     from sim.planning.cluster import Cluster
-    from sim.planning.sweep import sweep
     from sim.planning.trials import BatchInputs
     from sim.replay.jobs import AGENTS, check_policy
 
@@ -145,12 +147,7 @@ def _batch(
             return None
         if own and trials.queue(0, machine(fleet)).refusals(source.workload).total() > refused:
             return None
-        runs = dict.fromkeys(inputs)
-        for run, figures in sweep(
-            [{"input": each} for each in inputs], lambda run: trials.run(run["input"], machine(fleet), policy)
-        ):
-            runs[run["input"]] = figures
-        return [each for each in runs.values() if each is not None]
+        return _on_all(inputs, lambda number: trials.run(number, machine(fleet), policy))
 
     return judge, max(trials.largest, round(trials.mean_load)) // max(cores)
 
@@ -158,7 +155,6 @@ def _batch(
 def _nodes(
     pods: str, mapping: str | None, policy: str, types: Sequence[NodeType], inputs: Sequence[int], strict: bool
 ) -> tuple[Judge, int, Findings]:
-    from sim.planning.sweep import sweep
     from sim.planning.trials import NodeInputs
     from sim.replay.policies import check_policy
     from sim.traces.history import read_tasks
@@ -170,30 +166,17 @@ def _nodes(
 
     def judge(fleet: tuple[int, ...]) -> list[Mapping[str, float]] | None:
         specs = [spec for each, count in zip(types, fleet, strict=True) for spec in each.specs(count)]
-        runs = dict.fromkeys(inputs)
-        for run, figures in sweep(
-            [{"input": each} for each in inputs], lambda run: trials.run(run["input"], specs, policy)
-        ):
-            runs[run["input"]] = figures
-        return [each for each in runs.values() if each is not None]
+        return _on_all(inputs, lambda number: trials.run(number, specs, policy))
 
     return judge, 1, said
 
 
-def _told(judge: Judge, types: Sequence[NodeType], quiet: bool) -> Judge:
-    """Say on a terminal what is tried: a search can take minutes."""
-    if quiet or not sys.stderr.isatty():
-        return judge
+def _on_all(inputs: Sequence[int], play: Callable[[int], Mapping[str, float]]) -> list[Mapping[str, float]]:
+    """Play each input, on all cores; return the figures in the inputs' order."""
+    from sim.planning.sweep import sweep
 
-    def telling(fleet: tuple[int, ...]) -> Sequence[Mapping[str, float]] | None:
-        sys.stderr.write(f"\rtrying {_fleet(types, fleet)}\x1b[K")
-        sys.stderr.flush()
-        try:
-            return judge(fleet)
-        finally:
-            sys.stderr.write("\r\x1b[K")
-
-    return telling
+    ended = sweep([{"input": each} for each in inputs], lambda run: play(run["input"]))
+    return [figures for _, figures in sorted(ended, key=lambda pair: pair[0]["input"])]
 
 
 def _fleet(types: Sequence[NodeType], fleet: Sequence[int]) -> str:
