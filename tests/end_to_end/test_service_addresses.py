@@ -75,8 +75,8 @@ def inside(lab: CommandLine, line: str, *options: str) -> str:
 
 def address(lab: CommandLine) -> str:
     """The one address that the name has."""
-    (found,) = re.findall(r"Address: *(\S+)", inside(lab, "nslookup web.fofoca").partition("Name:")[2])
-    return str(found)
+    (address,) = re.findall(r"Address: *(\S+)", inside(lab, "nslookup web.fofoca").partition("Name:")[2])
+    return str(address)
 
 
 def of_host(lab: CommandLine, node: str) -> Ran:

@@ -671,5 +671,5 @@ async def test_an_image_that_a_power_loss_damaged_is_whole_once_it_comes_again(t
     assert again.resolve(stored.digest) is None
     await import_folder(again, "app", source)
     assert (again.rootfs(stored.digest) / "bin/su").exists()
-    found = (await ImageStore.open(folder)).resolve("app")
-    assert found is not None, "also for the next agent"
+    resolved = (await ImageStore.open(folder)).resolve("app")
+    assert resolved is not None, "also for the next agent"

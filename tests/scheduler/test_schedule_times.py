@@ -23,16 +23,16 @@ def unix(text: str, zone: ZoneInfo = BERLIN) -> int:
 
 
 def moments(times: Times, since: int, count: int) -> list[int]:
-    found = [since]
+    due = [since]
     for _ in range(count):
-        found.append(times.next(found[-1]))
-    return found[1:]
+        due.append(times.next(due[-1]))
+    return due[1:]
 
 
 def local(times: Times, since: str, count: int) -> list[str]:
     """The next moments on Berlin's clocks, with what these are ahead of UTC."""
-    found = moments(times, unix(since), count)
-    return [datetime.fromtimestamp(each, BERLIN).strftime("%d %H:%M %z") for each in found]
+    due = moments(times, unix(since), count)
+    return [datetime.fromtimestamp(each, BERLIN).strftime("%d %H:%M %z") for each in due]
 
 
 def part(rng: random.Random, low: int, high: int) -> tuple[str, str]:
@@ -108,8 +108,8 @@ def test_looking_back_finds_the_same_moments_as_looking_ahead_where_clocks_chang
 def test_what_runs_every_hour_follows_the_time_that_passes():
     hourly = Times("0 * * * *", "Europe/Berlin", 0)
     for since in ("2026-03-28T23:30", "2026-10-24T23:30"):
-        found = moments(hourly, unix(since), 6)
-        assert {later - earlier for earlier, later in itertools.pairwise(found)} == {3600}
+        due = moments(hourly, unix(since), 6)
+        assert {later - earlier for earlier, later in itertools.pairwise(due)} == {3600}
 
 
 def test_periods_are_counted_from_the_beginning_and_words_mean_what_cron_has():

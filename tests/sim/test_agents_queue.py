@@ -67,9 +67,9 @@ def test_for_one_user_on_nodes_of_one_processor_it_is_easy_backfilling(seed: int
     """And so is the schedule of whole agents (`test_replay_homes.py`)."""
     work = lublin(jobs=1_000, processors=16, seed=seed, load=0.8)
     hosts = [Host(f"n{number}", 1) for number in range(1, 17)]
-    found = starts(work, [Details("ana")] * len(work), hosts=hosts)
-    assert found == replay_jobs(work, 16, "easy").starts_s
-    assert found != work.submit_s
+    starts_s = starts(work, [Details("ana")] * len(work), hosts=hosts)
+    assert starts_s == replay_jobs(work, 16, "easy").starts_s
+    assert starts_s != work.submit_s
 
 
 def test_who_has_used_less_comes_first() -> None:
@@ -111,8 +111,8 @@ def test_reserved_nodes_are_left_in_time_and_taken_again() -> None:
     )
     work = workload([(0, 90, 8), (10, 60, 8), (20, 5, 8)])
     details = [Details("ana")] * 3
-    found = starts(work, details, ("reservation/maintenance", kept), begin_unix_s=begin)
-    assert found == [0, 200, 90]
+    starts_s = starts(work, details, ("reservation/maintenance", kept), begin_unix_s=begin)
+    assert starts_s == [0, 200, 90]
 
 
 def shares(charges: Mapping[tuple[str, str], float]) -> dict[tuple[str, str], float]:

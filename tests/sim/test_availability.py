@@ -32,11 +32,11 @@ def test_releases_answer_like_a_sorted_list(seed: int) -> None:
         times = sorted({time for time, _ in plain})
         sums = [(time, sum(amount for each, amount in plain if each <= time)) for time in times[:1] + times[-1:]]
         assert releases.next_s == (times[0] if times else inf)
-        found, total = releases.earliest(wanted)
-        assert total == sum(amount for time, amount in plain if time <= found), f"seed {seed}"
-        assert (found == inf) == (not sums or sums[-1][1] < wanted)
-        if found < inf:
-            assert sum(amount for time, amount in plain if time < found) < wanted <= total
+        earliest_s, total = releases.earliest(wanted)
+        assert total == sum(amount for time, amount in plain if time <= earliest_s), f"seed {seed}"
+        assert (earliest_s == inf) == (not sums or sums[-1][1] < wanted)
+        if earliest_s < inf:
+            assert sum(amount for time, amount in plain if time < earliest_s) < wanted <= total
     assert sum(amount for _, amount in releases.items()) == sum(amount for _, amount in plain)
 
 

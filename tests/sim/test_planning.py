@@ -121,10 +121,10 @@ def test_sizing_finds_the_fewest_nodes_and_where_it_stops_is_the_edge() -> None:
         return figures_of(137 - fleet[0])
 
     targets = [parse_target("p95_wait<1m", BATCH_FIGURES)]
-    found = size(judge, [NodeType("n", 1, "1G")], targets, 0.9, start=10)
-    assert found.best.counts == (137,)
+    sizing = size(judge, [NodeType("n", 1, "1G")], targets, 0.9, start=10)
+    assert sizing.best.counts == (137,)
     assert (136,) in asked
-    assert found.missed == []
+    assert sizing.missed == []
     assert len(asked) <= 19
     assert len(set(asked)) == len(asked)
 
@@ -135,9 +135,9 @@ def test_a_larger_size_that_would_miss_the_target_is_told() -> None:
     def judge(fleet: Fleet) -> Sequence[Mapping[str, float]]:
         return figures_of(0 if fleet[0] >= 10 and fleet[0] != 11 else 1)
 
-    found = size(judge, [NodeType("n", 1, "1G")], [parse_target("p95_wait<1m", BATCH_FIGURES)], 1.0, start=10)
-    assert found.best.counts == (10,)
-    assert [each.counts for each in found.missed] == [(11,)]
+    sizing = size(judge, [NodeType("n", 1, "1G")], [parse_target("p95_wait<1m", BATCH_FIGURES)], 1.0, start=10)
+    assert sizing.best.counts == (10,)
+    assert [each.counts for each in sizing.missed] == [(11,)]
 
 
 def test_the_cheapest_mix_may_be_of_two_types() -> None:
@@ -148,9 +148,9 @@ def test_the_cheapest_mix_may_be_of_two_types() -> None:
         return figures_of(100 - 16 * big - 2 * small if big >= 2 else 1)
 
     types = [NodeType("big", 16, "64G", price=10), NodeType("small", 2, "8G", price=1)]
-    found = size(judge, types, [parse_target("p95_wait<1m", BATCH_FIGURES)], 1.0, start=1)
-    assert found.price == 2 * 10 + 34
-    assert found.best.counts == (2, 34)
+    sizing = size(judge, types, [parse_target("p95_wait<1m", BATCH_FIGURES)], 1.0, start=1)
+    assert sizing.price == 2 * 10 + 34
+    assert sizing.best.counts == (2, 34)
 
 
 def test_no_size_is_an_answer_of_its_own() -> None:
@@ -185,8 +185,8 @@ def work_on(run: dict[str, int]) -> dict[str, int]:
 @pytest.mark.parametrize("processes", [1, 2])
 def test_a_sweep_runs_every_combination_once(processes: int) -> None:
     runs = grid({"a": [1, 2, 3], "b": [10, 20]})
-    found = {key(run): figures["product"] for run, figures in sweep(runs, work_on, processes)}
-    assert found == {key(run): run["a"] * run["b"] for run in runs}
+    products = {key(run): figures["product"] for run, figures in sweep(runs, work_on, processes)}
+    assert products == {key(run): run["a"] * run["b"] for run in runs}
 
 
 def test_a_sweep_goes_on_where_a_crash_cut_its_last_line(tmp_path: Path) -> None:

@@ -23,9 +23,9 @@ from sim.results.report import batch_report, lay_out, overcommit_report, placeme
 
 
 def data_of(page: str) -> dict[str, object]:
-    found = re.search(r'<script type="application/json" id="data">(.*?)</script>', page, re.DOTALL)
-    assert found
-    return json.loads(found[1])
+    match = re.search(r'<script type="application/json" id="data">(.*?)</script>', page, re.DOTALL)
+    assert match
+    return json.loads(match[1])
 
 
 def test_the_page_loads_nothing_from_elsewhere() -> None:
@@ -84,14 +84,14 @@ def test_jobs_in_the_chart_never_share_a_processor(seed: int) -> None:
 def test_the_heat_map_of_processors_has_all_that_ran_and_no_more(seed: int, processors: int) -> None:
     schedule = replay_jobs(lublin(300, processors, seed, load=0.9), processors, "easy")
     jobs = list(outcomes(schedule))
-    found = busy_processors(jobs, processors)
-    assert found is not None
-    columns_s = (found.end_s - found.start_s) / len(found.shares[0])
-    widths = [high - low for low, high in zip(found.edges, found.edges[1:], strict=False)]
-    shown = sum(sum(line) * width for line, width in zip(found.shares, widths, strict=True)) * columns_s
+    busy = busy_processors(jobs, processors)
+    assert busy is not None
+    columns_s = (busy.end_s - busy.start_s) / len(busy.shares[0])
+    widths = [high - low for low, high in zip(busy.edges, busy.edges[1:], strict=False)]
+    shown = sum(sum(line) * width for line, width in zip(busy.shares, widths, strict=True)) * columns_s
     assert shown == pytest.approx(sum(job.need * job.run_s for job in jobs), rel=0.01), f"seed {seed}"
-    assert max(map(max, found.shares)) <= 1, f"seed {seed}"
-    assert sum(found.shares[0]) > sum(found.shares[-1]), f"seed {seed}: the lowest are taken first"
+    assert max(map(max, busy.shares)) <= 1, f"seed {seed}"
+    assert sum(busy.shares[0]) > sum(busy.shares[-1]), f"seed {seed}: the lowest are taken first"
 
 
 def test_a_replay_through_agents_shows_which_nodes_ran_the_jobs() -> None:

@@ -60,10 +60,10 @@ def test_events_are_paired_by_their_ids_and_shares_are_scaled(tmp_path: Path) ->
 def test_examples_of_mappings_read_what_they_are_for() -> None:
     """Rows as the published formats have them: restarts, updates, missing amounts, ends after the trace, buckets."""
     names = "google-2011", "google-2019", "azure-2017", "azure-2019", "alibaba-2018"
-    found = {name: _example(name) for name in names}
+    examples = {name: _example(name) for name in names}
     instances = [Visit(100_000, 100_050, Demand(1500, 1003)), Visit(100_030, 100_060, Demand(500, 492))]
-    assert found["alibaba-2018"] == (instances, [])
-    assert found["google-2011"] == (
+    assert examples["alibaba-2018"] == (instances, [])
+    assert examples["google-2011"] == (
         [
             Visit(0, inf, Demand(4000, 9760)),
             Visit(600.0001, 700, Demand(8000, 8140)),
@@ -72,8 +72,8 @@ def test_examples_of_mappings_read_what_they_are_for() -> None:
         ],
         [(11, "cpu: is empty")],
     )
-    assert found["google-2019"] == ([Visit(0, inf, Demand(1408, 3408)), Visit(301, 501, Demand(4000, 8205))], [])
-    assert found["azure-2017"] == (
+    assert examples["google-2019"] == ([Visit(0, inf, Demand(1408, 3408)), Visit(301, 501, Demand(4000, 8205))], [])
+    assert examples["azure-2017"] == (
         [
             Visit(0, 2_591_700, Demand(1000, 1792)),
             Visit(0, 1_539_300, Demand(1000, 768)),
@@ -81,7 +81,7 @@ def test_examples_of_mappings_read_what_they_are_for() -> None:
         ],
         [],
     )
-    assert found["azure-2019"] == (
+    assert examples["azure-2019"] == (
         [
             Visit(0, 2_591_700, Demand(2000, 4096)),
             Visit(300, 900, Demand(24_000, 65_536)),
@@ -139,12 +139,12 @@ keep = {column = "queue", values = ["batch"]}
         "when,took,cores,who,queue\n2026-01-01 00:10:00,5,4,ana,batch\n2026-01-01 00:00:00,2,8, bo ,batch\n"
         "2026-01-01 00:00:00,2,8,bo,debug\n2026-01-01 00:00:00,0,8,bo,batch\nsoon,1,1,bo,batch\n"
     )
-    found = read_jobs(table(tmp_path, rows), mapping(tmp_path, text))
-    assert [(job.submit_s, job.run_s, job.need, job.user) for job in found.workload] == [
+    trace = read_jobs(table(tmp_path, rows), mapping(tmp_path, text))
+    assert [(job.submit_s, job.run_s, job.need, job.user) for job in trace.workload] == [
         (0, 120, 8, 2),
         (600, 300, 4, 1),
     ]
-    assert (found.processors, found.left_out, found.bad.count) == (8, {"never ran": 1}, 1)
+    assert (trace.processors, trace.left_out, trace.bad.count) == (8, {"never ran": 1}, 1)
 
 
 @pytest.mark.parametrize(

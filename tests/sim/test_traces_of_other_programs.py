@@ -93,9 +93,9 @@ JobID             User              Submit               Start    Elapsed  Timel
 def test_every_schedulers_accounting_is_read(text: str, tmp_path: Path) -> None:
     path = tmp_path / "accounting"
     path.write_text(text, newline="")
-    found = read_batch(path)
-    assert list(found.workload) == JOBS
-    assert (found.processors, found.bad.count) == (12, 0)
+    trace = read_batch(path)
+    assert list(trace.workload) == JOBS
+    assert (trace.processors, trace.bad.count) == (12, 0)
 
 
 def pbs_asking(more: str) -> str:
@@ -142,9 +142,9 @@ def test_a_job_that_stands_in_two_months_counts_once_and_whole(tmp_path: Path) -
     head = "JobIDRaw|Submit|Start|ElapsedRaw|AllocCPUS|State\n"
     path = tmp_path / "two.txt"
     path.write_text(f"{head}7|0|10|500|4|RUNNING\n{head}7|0|10|900|4|COMPLETED\n8|600|910|60|4|COMPLETED\n")
-    found = read_batch(path)
-    assert [(job.id, job.run_s) for job in found.workload] == [(7, 900), (8, 60)]
-    assert (found.processors, found.left_out) == (4, {"they stand there twice": 1})
+    trace = read_batch(path)
+    assert [(job.id, job.run_s) for job in trace.workload] == [(7, 900), (8, 60)]
+    assert (trace.processors, trace.left_out) == (4, {"they stand there twice": 1})
 
 
 def test_joined_histories_and_workloads_have_each_task_once(tmp_path: Path) -> None:
@@ -188,8 +188,8 @@ def sheet(form: Callable[[int, int], str], separator: str, cores: str) -> str:
 def test_spreadsheets_write_dates_and_thousands_in_their_countrys_way(text: str, tmp_path: Path) -> None:
     (tmp_path / "jobs.csv").write_text(text)
     (tmp_path / "jobs.toml").write_text(MAPPING)
-    found = read_batch(tmp_path / "jobs.csv", mapping=str(tmp_path / "jobs.toml"))
-    assert [(job.submit_s, job.run_s, job.need) for job in found.workload] == [(0, 3600, 16), (691_200, 3600, 2048)]
+    trace = read_batch(tmp_path / "jobs.csv", mapping=str(tmp_path / "jobs.toml"))
+    assert [(job.submit_s, job.run_s, job.need) for job in trace.workload] == [(0, 3600, 16), (691_200, 3600, 2048)]
 
 
 def test_a_point_that_may_part_thousands_is_refused_until_a_mapping_says_so(tmp_path: Path) -> None:

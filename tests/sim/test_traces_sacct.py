@@ -44,15 +44,15 @@ def test_ids_that_pandas_saved_as_decimal_numbers_are_jobs_and_names_are_compose
 
 
 def test_jobs_that_ran_are_taken_and_the_rest_is_counted(tmp_path: Path) -> None:
-    found = read_sacct(write(tmp_path, DUMP))
-    assert [tuple(job) for job in found.workload] == [
+    trace = read_sacct(write(tmp_path, DUMP))
+    assert [tuple(job) for job in trace.workload] == [
         (101, 0, 3600, 7200, 8, 1),
         (102, 30, 86_410, 86_410, 4, 2),
         (105, 120, 600, 600, 2, 2),
     ]
-    assert found.processors == 8
-    assert found.left_out == {"never ran": 1}
-    assert [line for line, _ in found.bad.first] == [6, 8]
+    assert trace.processors == 8
+    assert trace.left_out == {"never ran": 1}
+    assert [line for line, _ in trace.bad.first] == [6, 8]
 
 
 def test_raw_columns_count_in_seconds_and_minutes(tmp_path: Path) -> None:
@@ -63,8 +63,8 @@ def test_raw_columns_count_in_seconds_and_minutes(tmp_path: Path) -> None:
 
 def test_a_real_dump_with_all_its_oddities_is_read_job_by_job() -> None:
     """Steps, arrays, heterogeneous jobs, jobs without limits, requeued, cancelled, running and pending ones."""
-    found = read_sacct(FULL)
-    assert [(job.id, job.submit_s, job.run_s, job.estimate_s, job.need, job.user) for job in found.workload] == [
+    trace = read_sacct(FULL)
+    assert [(job.id, job.submit_s, job.run_s, job.estimate_s, job.need, job.user) for job in trace.workload] == [
         (8801, 0, 3730, 14_400, 16, 1),
         (8803, 600, 93_784, 172_800, 4, 2),
         (8804, 600, 172_827, 172_827, 4, 2),
@@ -76,8 +76,8 @@ def test_a_real_dump_with_all_its_oddities_is_read_job_by_job() -> None:
         (8840, 61_200, 3600, 3600, 2, 1),
         (8840, 64_810, 7200, 7200, 2, 1),
     ]
-    assert found.left_out == {"never ran": 2}
-    assert [(line, why.partition(";")[0]) for line, why in found.bad.first] == [
+    assert trace.left_out == {"never ran": 2}
+    assert [(line, why.partition(";")[0]) for line, why in trace.bad.first] == [
         (18, "21 columns"),
         (19, "'INVALID' is no time such as 1-02:03:04"),
     ]
@@ -115,9 +115,9 @@ def test_other_ends_of_lines_and_a_byte_order_mark_change_nothing(
 
 
 def test_jobs_larger_than_the_machine_are_left_out(tmp_path: Path) -> None:
-    found = read_sacct(write(tmp_path, DUMP), processors=4)
-    assert found.left_out["more processors than the machine has"] == 1
-    assert len(found.workload) == 2
+    trace = read_sacct(write(tmp_path, DUMP), processors=4)
+    assert trace.left_out["more processors than the machine has"] == 1
+    assert len(trace.workload) == 2
 
 
 @pytest.mark.parametrize(
@@ -156,14 +156,14 @@ def test_a_command_of_several_lines_is_part_of_its_row(tmp_path: Path) -> None:
         "second line",
         "3|sbatch run.sh|2026-03-02T10:02:00|300|2|",
     ]
-    found = read_sacct(write(tmp_path, "\n".join(lines) + "\n"), strict=True)
-    assert [(job.id, job.run_s, job.need) for job in found.workload] == [(1, 600, 4), (2, 1200, 8), (3, 300, 2)]
+    trace = read_sacct(write(tmp_path, "\n".join(lines) + "\n"), strict=True)
+    assert [(job.id, job.run_s, job.need) for job in trace.workload] == [(1, 600, 4), (2, 1200, 8), (3, 300, 2)]
 
 
 def test_dumps_one_after_the_other_are_one(tmp_path: Path) -> None:
     months = [f"{HEADER}{job}|a|2026-01-31T12:00:00|00:10:00|1|1|1|X\n" for job in (1, 2)]
-    found = read_sacct(write(tmp_path, "".join(months)))
-    assert (len(found.workload), found.bad.count) == (2, 0)
+    trace = read_sacct(write(tmp_path, "".join(months)))
+    assert (len(trace.workload), trace.bad.count) == (2, 0)
 
 
 def test_start_and_end_do_where_no_column_says_how_long_a_job_ran(tmp_path: Path) -> None:
@@ -172,9 +172,9 @@ def test_start_and_end_do_where_no_column_says_how_long_a_job_ran(tmp_path: Path
         "1|2026/03/02-10:00:00|2026/03/02-10:01:00|2026/03/02-11:01:00|4",
         "2|2026/03/02-10:00:00|2026/03/02-10:01:00|Unknown|4",
     ]
-    found = read_sacct(write(tmp_path, "\n".join(lines)))
-    assert [(job.id, job.run_s) for job in found.workload] == [(1, 3600)]
-    assert found.left_out == {"never ran, or has not ended": 1}
+    trace = read_sacct(write(tmp_path, "\n".join(lines)))
+    assert [(job.id, job.run_s) for job in trace.workload] == [(1, 3600)]
+    assert trace.left_out == {"never ran, or has not ended": 1}
 
 
 def test_jobs_had_what_was_allocated_to_them(tmp_path: Path) -> None:
@@ -185,13 +185,13 @@ def test_jobs_had_what_was_allocated_to_them(tmp_path: Path) -> None:
 def test_a_clock_that_was_put_back_is_noticed_by_the_jobs_numbers(tmp_path: Path) -> None:
     times = ("02:50", "02:10", "03:10")
     rows = [f"{job}|2026-10-25T{time}:00|00:10:00|16\n" for job, time in enumerate(times, 1)]
-    found = read_sacct(write(tmp_path, "JobID|Submit|Elapsed|AllocCPUS\n" + "".join(rows)), 64)
-    assert [(job.id, job.submit_s) for job in found.workload] == [(1, 0), (2, 1200), (3, 4800)]
-    assert "the clock was put back an hour before job 2 was submitted" in found.bad.assumed
+    trace = read_sacct(write(tmp_path, "JobID|Submit|Elapsed|AllocCPUS\n" + "".join(rows)), 64)
+    assert [(job.id, job.submit_s) for job in trace.workload] == [(1, 0), (2, 1200), (3, 4800)]
+    assert "the clock was put back an hour before job 2 was submitted" in trace.bad.assumed
 
 
 def test_a_machine_is_as_large_as_what_ran_at_once(tmp_path: Path) -> None:
     rows = "".join(f"{job}|2026-03-02T10:00:00|2026-03-02T10:00:0{job}|01:00:00|8\n" for job in range(4))
-    found = read_sacct(write(tmp_path, "JobID|Submit|Start|Elapsed|AllocCPUS\n" + rows))
-    assert found.processors == 32
-    assert "taken are 32 processors" in found.bad.assumed[-1]
+    trace = read_sacct(write(tmp_path, "JobID|Submit|Start|Elapsed|AllocCPUS\n" + rows))
+    assert trace.processors == 32
+    assert "taken are 32 processors" in trace.bad.assumed[-1]

@@ -57,13 +57,13 @@ class Cluster(Machines):
         pages = {}
         for name, host in self.hosts.items():
             assert host.agent is not None
-            after, found = 0, []
+            after, copied = 0, []
             while True:
-                found.append(decode_page(msgspec.json.encode(host.agent.snapshot(self.kernel.now, after, count))))
-                if found[-1].next is None:
+                copied.append(decode_page(msgspec.json.encode(host.agent.snapshot(self.kernel.now, after, count))))
+                if copied[-1].next is None:
                     break
-                after = found[-1].next
-            pages[name] = joined(found)
+                after = copied[-1].next
+            pages[name] = joined(copied)
         return Live(taken_unix_s=self.unix_s, states=dict.fromkeys(pages, "alive"), nodes=tuple(pages.values()))
 
 
@@ -89,8 +89,8 @@ def test_both_futures_are_of_one_span_and_what_starts_later_is_not_said_never_to
     live = full.snapshot()
     new = JobSpec(name="new", argv=("x",), request=Resources(1000, GIB))
     more = Changes(add=(Addition(2, parse_node_type("big:cpu=8,memory=16G")),), jobs=(new,))
-    found = what_if(live, more)
-    assert found.now.until_s == found.then.until_s > 900
+    comparison = what_if(live, more)
+    assert comparison.now.until_s == comparison.then.until_s > 900
     assert [each.partition(":")[0] for each in assumed(live, more)] == [
         "batch tasks run as long as their time limits say; 1 of 6 jobs have none and run as long as nodes plan them",
         "the new jobs are those of 'what-if', a newcomer",
@@ -157,9 +157,9 @@ def test_new_jobs_are_told_when_they_would_start_and_what_can_never_be_taken(ful
         JobSpec("bad", ("run",), Resources(-1, GIB)),
     ]
     then = what_if(full.snapshot(), Changes(jobs=jobs)).then
-    found = by_name(then.new_jobs)
-    assert set(found) == {"small", "gang"}
-    assert len(found["gang"].nodes) == 2
+    waits = by_name(then.new_jobs)
+    assert set(waits) == {"small", "gang"}
+    assert len(waits["gang"].nodes) == 2
     [refusal] = then.refused
     assert refusal.startswith("bad: ")
 

@@ -58,10 +58,10 @@ def ask(before: Sequence[str], user: str, folder: Path, environment: Mapping[str
     )
     ids = dict(re.findall(r'declare -- (\w+)="(\d+)"', (folder / "ids").read_text()))
     plain = _Plain(folder, user, ids)
-    found = {question: plain.of(folder / "questions" / f"{n}") for n, question in enumerate(read_questions(), 1)}
+    answers = {question: plain.of(folder / "questions" / f"{n}") for n, question in enumerate(read_questions(), 1)}
     for number, title in enumerate(scripts, 1):
-        found[title] = plain.of_script(folder / "scripts", number)
-    return found
+        answers[title] = plain.of_script(folder / "scripts", number)
+    return answers
 
 
 def ask_client(name: str, before: Sequence[str], user: str, folder: Path, environment: Mapping[str, str]) -> list[str]:

@@ -23,12 +23,12 @@ USAGE = [{"account": "open", "user": "ana", "charged_ms": 60_000}, {"account": "
 
 @pytest.fixture(autouse=True)
 def told(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, Any]]:
-    found: list[tuple[str, str, Any]] = []
+    requests: list[tuple[str, str, Any]] = []
     answers = {"/v1/settings": SETTINGS, "/v1/usage": USAGE, "/v1/jobs": [{"asked": {}, "listed": []}]}
     monkeypatch.setattr(Agent, "get", lambda self, path, **query: answers[path])
-    monkeypatch.setattr(Agent, "ask", lambda self, method, path, body=None: found.append((method, path, body)))
+    monkeypatch.setattr(Agent, "ask", lambda self, method, path, body=None: requests.append((method, path, body)))
     monkeypatch.setattr(sshare, "own_name", lambda: "eva")
-    return found
+    return requests
 
 
 def test_users_belong_to_accounts_that_name_them_and_to_their_own() -> None:

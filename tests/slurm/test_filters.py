@@ -16,11 +16,11 @@ def ended(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Jobs that were told to end; there is one, of four cores on one node."""
     job = {"id": 7, "name": "fit", "owner": "ana", "state": "running", "asked": ASKED, "home": "n1", "waits_for": ""}
     job |= {"submitted_unix_s": 1.0, "started_unix_s": 1.0, "listed": [], "why": ""}
-    found: list[str] = []
+    requests: list[str] = []
     monkeypatch.setattr(Agent, "jobs", lambda self, **query: [job])
-    monkeypatch.setattr(Agent, "ask", lambda self, method, path, body=None: found.append(path))
+    monkeypatch.setattr(Agent, "ask", lambda self, method, path, body=None: requests.append(path))
     monkeypatch.setattr(squeue, "own_name", lambda: "ana")
-    return found
+    return requests
 
 
 @pytest.mark.parametrize(

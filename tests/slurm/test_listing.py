@@ -159,10 +159,10 @@ def test_a_job_is_listed_by_the_name_that_its_user_gave_it() -> None:
 def test_jobs_are_sorted_as_asked() -> None:
     """Scripts cancel the first one that is listed."""
     jobs = [{**job("pending"), "id": 1000 * n + 1, "submitted_unix_s": 900.0 + n % 11} for n in (2, 10, 9)]
-    found = [line for each in jobs for line in lines(each)]
+    listed = [line for each in jobs for line in lines(each)]
 
     def ids(order: str) -> list[int]:
-        return [line.job["id"] // 1000 for line in in_order(found, order, BY_LETTER, SORT_KEYS)]
+        return [line.job["id"] // 1000 for line in in_order(listed, order, BY_LETTER, SORT_KEYS)]
 
     assert [ids("i"), ids("-i"), ids("+V"), ids("u,-V")] == [[2, 9, 10], [10, 9, 2], [2, 9, 10], [10, 9, 2]]
     with pytest.raises(OptionError, match="Invalid sort"):
@@ -254,8 +254,8 @@ def test_elements_of_arrays_go_by_numbers_that_all_readers_of_json_keep() -> Non
     """What was tried has the id that its home gave it, what waits the array's, as in Slurm."""
     listed = [task(0, "succeeded") | {"job_id": 2001}, task(2, "running") | {"job_id": 1001}]
     array = job(asked={"array": "0-9", "directory": "/"}, listed=listed, untried={"waiting": "3-9"}, untouched=[3, 9])
-    found = list(lines(array))
-    shown = [each for each in json.loads(jobs_document(found))["jobs"] if not each["array_task_string"]]
+    elements = list(lines(array))
+    shown = [each for each in json.loads(jobs_document(elements))["jobs"] if not each["array_task_string"]]
     ids = {each["array_task_id"]["number"]: each["job_id"] for each in shown}
     assert ids == {0: 2001, 2: 1001}
     assert [COLUMNS["jobidraw"][0].of(each) for each in records([array], lambda _: [])] == [

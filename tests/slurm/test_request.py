@@ -46,9 +46,9 @@ def body(*words: str, **fields: Any) -> dict[str, Any]:
     ],
 )
 def test_tasks_are_dealt_to_one_container_a_node(words: str, nodes: int, cpus: int, tasks: int) -> None:
-    found = body(*words.split())
-    assert found.get("gang", {"nodes": 1})["nodes"] == nodes
-    assert (found["cpu_milli"], found["script"]["tasks"]) == (1000 * cpus, tasks)
+    request = body(*words.split())
+    assert request.get("gang", {"nodes": 1})["nodes"] == nodes
+    assert (request["cpu_milli"], request["script"]["tasks"]) == (1000 * cpus, tasks)
 
 
 @pytest.mark.parametrize(("said", "had"), [("/tmp/ana", "/tmp"), ("/dev/shm/x", "/tmp"), ("/scratch/a", "/scratch/a")])
@@ -58,10 +58,10 @@ def test_a_folder_for_temporary_files_is_there(said: str, had: str) -> None:
 
 
 def test_amounts_and_times_are_slurms() -> None:
-    found = body("--mem=2G", "--time=1:30:00", "--gres=gpu:a100:2", "--licenses=matlab:2", "--signal=B:USR1@90")
-    assert (found["memory_bytes"], found["time_limit_s"]) == (2 << 30, 5400.0)
-    assert (found["extra"], found["queueing"]["licences"]) == ({"gpu": 2, "gpu/a100": 2}, {"matlab": 2})
-    assert found["life"] == {"warn_signal": "USR1", "warn_s": 90.0, "warn_alone": True}
+    request = body("--mem=2G", "--time=1:30:00", "--gres=gpu:a100:2", "--licenses=matlab:2", "--signal=B:USR1@90")
+    assert (request["memory_bytes"], request["time_limit_s"]) == (2 << 30, 5400.0)
+    assert (request["extra"], request["queueing"]["licences"]) == ({"gpu": 2, "gpu/a100": 2}, {"matlab": 2})
+    assert request["life"] == {"warn_signal": "USR1", "warn_s": 90.0, "warn_alone": True}
     assert body("--mem-per-cpu=100", "-c", "3")["memory_bytes"] == 300 << 20
     assert body("-c", "3")["memory_bytes"] == 3 * 512 << 20
     assert "queueing" not in body("-p", "all")
@@ -79,10 +79,10 @@ def test_features_are_asked_for_as_there_and_what_is_not_offered_is_refused_with
 
 def test_the_components_of_a_job_have_nodes_as_large_as_the_largest_needs() -> None:
     first, second = {"nodes": "1", "cpus-per-task": "4", "mem": "1G"}, {"nodes": "2", "ntasks": "4", "gres": "gpu:1"}
-    found = job_body(first, Submission(text=TEXT, name="job.sh", directory="/home/ana"), [second])
-    assert (found["gang"], found["cpu_milli"], found["memory_bytes"]) == ({"nodes": 3}, 4000, 1 << 30)
-    assert (found["extra"], found["script"]["tasks"]) == ({"gpu": 1}, 5)
-    told = variables(found["env"][VARIABLE], ["n1", "n2", "n3"], "7")
+    request = job_body(first, Submission(text=TEXT, name="job.sh", directory="/home/ana"), [second])
+    assert (request["gang"], request["cpu_milli"], request["memory_bytes"]) == ({"nodes": 3}, 4000, 1 << 30)
+    assert (request["extra"], request["script"]["tasks"]) == ({"gpu": 1}, 5)
+    told = variables(request["env"][VARIABLE], ["n1", "n2", "n3"], "7")
     assert (told["SLURM_HET_SIZE"], told["SLURM_JOB_NODELIST"], told["SLURM_NTASKS"]) == ("2", "n1", "1")
     assert of_component(told, 1)["SLURM_JOB_NODELIST"] == told["SLURM_JOB_NODELIST_HET_GROUP_1"] == "n[2-3]"
     with pytest.raises(InvalidValue, match=r"partition: 'gpu' is not valid; .* nodes are of one kind"):
@@ -115,8 +115,12 @@ def test_nobody_is_mailed_unless_a_type_says_of_what() -> None:
     ],
 )
 def test_gpus_are_counted_for_each_node(words: str, extra: dict[str, int], cpus: int, memory_mb: int) -> None:
-    found = body(*words.split())
-    assert (found.get("extra", {}), found["cpu_milli"], found["memory_bytes"] >> 20) == (extra, 1000 * cpus, memory_mb)
+    request = body(*words.split())
+    assert (request.get("extra", {}), request["cpu_milli"], request["memory_bytes"] >> 20) == (
+        extra,
+        1000 * cpus,
+        memory_mb,
+    )
 
 
 def test_who_has_the_node_has_its_memory() -> None:
@@ -126,14 +130,14 @@ def test_who_has_the_node_has_its_memory() -> None:
 
 
 def test_a_name_is_kept_as_it_was_written_and_no_time_is_no_limit() -> None:
-    found = body("-J", "fit of a/b", "--comment=rule x", "-t", "0")
-    assert (found["name"], found["script"]["title"], found["script"]["comment"]) == (
+    request = body("-J", "fit of a/b", "--comment=rule x", "-t", "0")
+    assert (request["name"], request["script"]["title"], request["script"]["comment"]) == (
         "fit-of-a-b",
         "fit of a/b",
         "rule x",
     )
     assert "title" not in body("-J", "fit")["script"]
-    assert "time_limit_s" not in found
+    assert "time_limit_s" not in request
 
 
 def test_the_hosts_network_is_asked_for_where_jobs_may_have_it() -> None:

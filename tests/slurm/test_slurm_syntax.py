@@ -147,8 +147,8 @@ def test_a_word_among_the_directives_that_is_no_option_is_named():
 
 
 def test_hetjob_stands_between_components():
-    found = script_components("#!/bin/sh\n#SBATCH -n 4 -J hetjob\n#SBATCH hetjob\n#SBATCH -N 2\n")
-    assert [each.values for each in found] == [{"ntasks": "4", "job-name": "hetjob"}, {"nodes": "2"}]
+    components = script_components("#!/bin/sh\n#SBATCH -n 4 -J hetjob\n#SBATCH hetjob\n#SBATCH -N 2\n")
+    assert [each.values for each in components] == [{"ntasks": "4", "job-name": "hetjob"}, {"nodes": "2"}]
 
 
 def test_scripts_that_cannot_run_are_refused_as_sbatch_does():

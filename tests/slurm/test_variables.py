@@ -53,8 +53,8 @@ def test_the_variables_are_those_of_slurm(options: str) -> None:
     heard = {**HEARD[options]}
     if heard.get("MEM_PER_CPU") == "100":
         heard["MEM_PER_CPU"] = "512"  # the cluster's own default
-    found = told(options, expand_hosts(heard["JOB_NODELIST"]), int(heard.get("ARRAY_TASK_ID", 0)))
-    own = {name.removeprefix("SLURM_"): value for name, value in found.items() if name.startswith("SLURM_")}
+    variables = told(options, expand_hosts(heard["JOB_NODELIST"]), int(heard.get("ARRAY_TASK_ID", 0)))
+    own = {name.removeprefix("SLURM_"): value for name, value in variables.items() if name.startswith("SLURM_")}
     shares = {"JOB_CPUS_PER_NODE", "TASKS_PER_NODE", "CPUS_ON_NODE"} if options in SHARES else set()
     later = OF_DEVICES if "--exclusive" in options else set()
     names = {*heard, *(name for name in own if name in KNOWN)} - later - OF_LOGIN - shares
@@ -76,8 +76,8 @@ def test_a_script_without_its_submitters_variables_has_those_of_a_login_below_wh
     submission = Submission(text="#!/bin/sh\n", name="job", directory="/", environment=own, login=lambda: login)
 
     def env(*options: str) -> dict[str, str]:
-        found = job_body(SBATCH.parse(options).values, submission)["env"]
-        return {name: value for name, value in found.items() if not name.startswith("SLURM_")}
+        variables = job_body(SBATCH.parse(options).values, submission)["env"]
+        return {name: value for name, value in variables.items() if not name.startswith("SLURM_")}
 
     assert env() == own
     assert env("--export=NONE") == login
