@@ -27,12 +27,11 @@ SEVERAL = frozenset(row.name for row in OPTIONS if row.value == TOGETHER)
 """Options that set several fields."""
 
 
-def ask(path: str, command: tuple[str, ...], given: dict[str, Any]) -> Any:
+def ask(command: tuple[str, ...], given: dict[str, Any], **query: int) -> Any:
     """Submit a job. An error about a field names the option that the user typed."""
     body = submission(command, given)
-    strict = f"{'&' if '?' in path else '?'}strict=1" if given["strict"] else ""
     with naming_options():
-        return connect.agents().post(path + strict, body).json()
+        return connect.agents().post("/v1/jobs", body, **query, strict=1 if given["strict"] else None).json()
 
 
 def submission(command: tuple[str, ...], given: dict[str, Any]) -> dict[str, Any]:

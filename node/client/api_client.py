@@ -26,6 +26,9 @@ CONNECT_TIMEOUT_S = 3.0
 READ_TIMEOUT_S = 60.0
 ANSWER_BYTES_MAX = 256 * 1024 * 1024
 CHUNK_BYTES = 256 * 1024
+JSON, BYTES = {"Content-Type": "application/json"}, {"Content-Type": "application/octet-stream"}
+
+Said = str | int | float | None
 
 
 class AgentAddress(NamedTuple):
@@ -132,46 +135,41 @@ class Agents:
         """Return the same addresses with another token."""
         return Agents(self.places, token, self._ca_file, self._advice)
 
-    def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: str | int | float | None) -> Answer:
-        return self._request("GET", _target(path, query), None, read_timeout_s, {})
+    # A body goes as JSON. `query`: parameters; those that are None are left out.
 
-    def post(self, path: str, body: Any) -> Answer:
-        return self._request("POST", path, encode_body(body), READ_TIMEOUT_S, {"Content-Type": "application/json"})
+    def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: Said) -> Answer:
+        return self._request("GET", target(path, query), None, read_timeout_s, {})
 
-    def request(self, method: str, target: str, body: Any = None) -> Answer:
-        """Send any request, its body as JSON."""
-        headers = {} if body is None else {"Content-Type": "application/json"}
-        return self._request(method, target, None if body is None else encode_body(body), READ_TIMEOUT_S, headers)
+    def post(self, path: str, body: Any, **query: Said) -> Answer:
+        return self.request("POST", target(path, query), body)
 
-    def patch(self, path: str, body: Any, **query: str | int | float | None) -> Answer:
-        """Send a PATCH. The answer may take as long as nodes may need to reach each other."""
-        headers = {"Content-Type": "application/json"}
-        return self._request("PATCH", _target(path, query), encode_body(body), READ_TIMEOUT_S, headers)
+    def put(self, path: str, body: Any, **query: Said) -> Answer:
+        return self.request("PUT", target(path, query), body)
 
-    def post_bytes(self, path: str, body: bytes, **query: str | int | float | None) -> Answer:
-        headers = {"Content-Type": "application/octet-stream"}
-        return self._request("POST", _target(path, query), body, READ_TIMEOUT_S, headers)
+    def patch(self, path: str, body: Any, **query: Said) -> Answer:
+        return self.request("PATCH", target(path, query), body)
 
-    def put(self, path: str, body: Any) -> Answer:
-        headers = {"Content-Type": "application/json"}
-        return self._request("PUT", path, encode_body(body), READ_TIMEOUT_S, headers)
+    def delete(self, path: str, **query: Said) -> Answer:
+        return self.request("DELETE", target(path, query))
 
-    def delete(self, path: str) -> Answer:
-        return self._request("DELETE", path, None, READ_TIMEOUT_S, {})
+    def request(self, method: str, path: str, body: Any = None) -> Answer:
+        content, headers = (None, {}) if body is None else (encode_body(body), JSON)
+        return self._request(method, path, content, READ_TIMEOUT_S, headers)
+
+    def post_bytes(self, path: str, body: bytes, **query: Said) -> Answer:
+        return self._request("POST", target(path, query), body, READ_TIMEOUT_S, BYTES)
 
     def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> Answer:
         """Send a body of unknown length as it comes (chunked)."""
-        headers = {"Content-Type": "application/octet-stream", "Transfer-Encoding": "chunked"}
-        return self._request("PUT", path, chunks, read_timeout_s, headers)
+        return self._request("PUT", path, chunks, read_timeout_s, BYTES)
 
-    def get_stream(self, path: str, read_timeout_s: float) -> Iterator[bytes]:
+    def get_stream(self, path: str, read_timeout_s: float, **query: Said) -> Iterator[bytes]:
         """The body in pieces of at most CHUNK_BYTES. Raises ApiProblem before the first piece."""
-        yield from self._stream("GET", path, None, read_timeout_s, {})
+        yield from self._stream("GET", target(path, query), None, read_timeout_s, {})
 
     def post_stream(self, path: str, body: Any, read_timeout_s: float) -> Iterator[bytes]:
         """The answer to a JSON body, in pieces as they come. Raises ApiProblem before the first piece."""
-        headers = {"Content-Type": "application/json"}
-        yield from self._stream("POST", path, encode_body(body), read_timeout_s, headers)
+        yield from self._stream("POST", path, encode_body(body), read_timeout_s, JSON)
 
     def _stream(
         self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
@@ -187,8 +185,8 @@ class Agents:
         finally:
             connection.close()
 
-    def _request(self, method: str, target: str, body: Any, read_timeout_s: float, headers: dict[str, str]) -> Answer:
-        connection, response, label = self._send(method, target, body, read_timeout_s, headers)
+    def _request(self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]) -> Answer:
+        connection, response, label = self._send(method, path, body, read_timeout_s, headers)
         try:
             data = response.read(ANSWER_BYTES_MAX)
         except (OSError, BadAnswer) as error:
@@ -200,7 +198,7 @@ class Agents:
         return Answer(response.status, response.fields, data)
 
     def _send(
-        self, method: str, target: str, body: Any, read_timeout_s: float, headers: dict[str, str]
+        self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
     ) -> tuple[Connection, Response, str]:
         connected, address = self._open()
         connected.settimeout(read_timeout_s)
@@ -211,7 +209,7 @@ class Agents:
             host = f"[{address.host}]" if ":" in address.host else address.host
             headers = {"Host": f"{host}:{address.port}", **headers}
         try:
-            connection.request(method, target, body, headers)
+            connection.request(method, path, body, headers)
             return connection, connection.answer(), address.label
         except TimeoutError as error:
             connection.close()
@@ -236,7 +234,15 @@ class Agents:
         raise NoAgent(tried, f"{why}; {self._advice}" if self._advice else why)
 
 
-def _target(path: str, query: Mapping[str, str | int | float | None]) -> str:
+def lines_of(pieces: Iterable[bytes]) -> Iterator[str]:
+    """Yield the whole lines of an answer that comes in pieces."""
+    rest = b""
+    for piece in pieces:
+        *lines, rest = (rest + piece).split(b"\n")
+        yield from (line.decode() for line in lines)
+
+
+def target(path: str, query: Mapping[str, Said]) -> str:
     said = {name: str(value) for name, value in query.items() if value is not None}
     if not said:
         return path

@@ -12,7 +12,7 @@ import pytest
 
 from node.cli import connect
 from node.cli.program import run
-from node.client.api_client import Answer
+from node.client.api_client import Answer, target
 from node.errors import ApiProblem
 
 
@@ -32,23 +32,23 @@ class PreparedAgent:
     def get(self, path: str, *, read_timeout_s: float = 0, **query: Any) -> Answer:
         return self._answer("GET", path, {name: value for name, value in query.items() if value is not None})
 
-    def post(self, path: str, body: Any) -> Answer:
-        return self._answer("POST", path, body)
+    def post(self, path: str, body: Any, **query: Any) -> Answer:
+        return self._answer("POST", target(path, query), body)
 
-    def patch(self, path: str, body: Any) -> Answer:
-        return self._answer("PATCH", path, body)
+    def patch(self, path: str, body: Any, **query: Any) -> Answer:
+        return self._answer("PATCH", target(path, query), body)
 
-    def put(self, path: str, body: Any) -> Answer:
-        return self._answer("PUT", path, body)
+    def put(self, path: str, body: Any, **query: Any) -> Answer:
+        return self._answer("PUT", target(path, query), body)
 
-    def delete(self, path: str) -> Answer:
-        return self._answer("DELETE", path, None)
+    def delete(self, path: str, **query: Any) -> Answer:
+        return self._answer("DELETE", target(path, query), None)
 
     def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> Answer:
         return self._answer("PUT", path, b"".join(chunks))
 
-    def get_stream(self, path: str, read_timeout_s: float) -> Iterator[bytes]:
-        yield self._answer("GET", path, None).body
+    def get_stream(self, path: str, read_timeout_s: float, **query: Any) -> Iterator[bytes]:
+        yield self._answer("GET", target(path, query), None).body
 
     def post_stream(self, path: str, body: Any, read_timeout_s: float) -> Iterator[bytes]:
         whole = self._answer("POST", path, body).body

@@ -103,7 +103,6 @@ def test_scaling_going_back_and_ending(fofoca: Callable[..., Any], agent: Any) -
 
 def test_services_and_their_instances_are_listed(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/services", [service()])
-    agent.prepare("GET", PATH, service(failed_version=2, failed_reason="exit code 3"))
     assert fofoca("service", "ls").out.splitlines()[1].split() == [
         "web",
         "ana",
@@ -113,6 +112,7 @@ def test_services_and_their_instances_are_listed(fofoca: Callable[..., Any], age
         "shop",
         "80:80/tcp",
     ]
+    agent.prepare("GET", PATH, service(failed_version=2, failed_reason="exit code 3"))
     shown = fofoca("service", "show", "web").out.splitlines()
     assert shown[1] == "version 2 was given up: exit code 3"
     assert shown[3].split() == ["1001.0", "n1", "1", "running", "yes", "10.77.1.2"]
@@ -130,7 +130,7 @@ def test_a_service_that_starts_again_and_again_is_told_in_the_list(fofoca: Calla
     known = service()
     known["instances"][0] |= {"reason": "started again 2 times, last after: out of memory"}
     agent.prepare("GET", "/v1/services", [service()])
-    agent.prepare("GET", f"{PATH}?owner=ana", known)
+    agent.prepare("GET", PATH, known)
     assert fofoca("service", "ls").out.splitlines()[1].endswith("started again 2 times, last after: out of memory")
 
 

@@ -86,7 +86,7 @@ def thaw(tasks: tuple[str, ...]) -> None:
 def _each_task(tasks: tuple[str, ...], order: str) -> None:
     agents = connect.agents()
     for job, index in [parse_task(text) for text in tasks]:
-        agents.post(f"/v1/jobs/{job}/{order}?task={index}", {})
+        agents.post(f"/v1/jobs/{job}/{order}", {}, task=index)
 
 
 @click.command()
@@ -117,8 +117,7 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
     at the deadline. `uncordon` ends it.
     """
     agents = connect.agents()
-    query = "" if deadline is None else f"?deadline_s={parse_duration(deadline, 'deadline')}"
-    _order(agents, names, f"drain{query}")
+    _order(agents, names, "drain", deadline_s=None if deadline is None else parse_duration(deadline, "deadline"))
     told: dict[str, str] = {}
     while wait and (left := [node for node in agents.get("/v1/nodes").json() if _still_runs(node, names)]):
         for node in left:
@@ -129,9 +128,9 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
         time.sleep(LOOK_INTERVAL_S)
 
 
-def _order(agents: Agents, names: tuple[str, ...], order: str) -> None:
+def _order(agents: Agents, names: tuple[str, ...], order: str, **query: float | None) -> None:
     def give(name: str) -> None:
-        for warning in agents.post(f"/v1/nodes/{name}/{order}", {}).json().get("warnings", ()):
+        for warning in agents.post(f"/v1/nodes/{name}/{order}", {}, **query).json().get("warnings", ()):
             print(f"fofoca: {name}: {warning}", file=sys.stderr)
 
     for_each(names, give)

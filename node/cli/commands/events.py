@@ -8,13 +8,12 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from typing import Any
-from urllib.parse import urlencode
 
 import click
 
 from node.cli import connect
 from node.cli.names import ABOUT
-from node.client.api_client import Agents
+from node.client.api_client import Agents, lines_of
 from node.errors import AgentUnreachable
 from node.notation.moments import parse_since
 from node.notation.task_ranges import parse_job
@@ -99,9 +98,8 @@ def _future(agents: Agents, wanted: Query, after: str) -> Iterator[dict[str, Any
     """Yield new events. If a node is lost, another one is asked."""
     failures = 0
     while True:
-        query = urlencode({name: value for name, value in wanted.items() if value is not None})
         try:
-            for line in _lines(agents.get_stream(f"/v1/events?follow=1&after={after}&{query}", SILENCE_S)):
+            for line in lines_of(agents.get_stream("/v1/events", SILENCE_S, follow=1, after=after, **wanted)):
                 failures = 0
                 name, _, value = line.partition(": ")
                 if name == "id":
@@ -114,13 +112,6 @@ def _future(agents: Agents, wanted: Query, after: str) -> Iterator[dict[str, Any
             if failures > RETRIES_MAX:
                 raise
         time.sleep(RETRY_S)
-
-
-def _lines(pieces: Iterator[bytes]) -> Iterator[str]:
-    rest = b""
-    for piece in pieces:
-        *lines, rest = (rest + piece).split(b"\n")
-        yield from (line.decode() for line in lines)
 
 
 def _print(event: dict[str, Any], *, as_json: bool) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shlex
 import sys
-from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -17,7 +16,7 @@ from node.cli import output as show
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import IMAGE
 from node.cli.progress import counted
-from node.client.api_client import Agents
+from node.client.api_client import Agents, lines_of
 from node.notation.quantities import parse_duration
 from node.plain_text import printable
 
@@ -104,7 +103,7 @@ def build(name: str, suite: str, include: tuple[str, ...], variant: str | None) 
     packages = [package for each in include for package in each.split(",") if package]
     order = {"suite": suite, "include": packages, **({"variant": variant} if variant else {})}
     chunks = connect.agents().post_stream(f"/v1/images/{quote(name, safe=':')}/build", order, IMPORT_TIMEOUT_S)
-    for line in _lines(chunks):
+    for line in map(json.loads, lines_of(chunks)):
         if "progress" in line:
             print(line["progress"], file=sys.stderr, flush=True)
         elif "problem" in line:
@@ -112,13 +111,6 @@ def build(name: str, suite: str, include: tuple[str, ...], variant: str | None) 
         else:
             return _noted(line["image"])
     raise CommandError(f"{name} was not built: the node ended its answer early", TASK_FAILED)
-
-
-def _lines(chunks: Iterable[bytes]) -> Iterator[dict[str, Any]]:
-    rest = b""
-    for chunk in chunks:
-        *lines, rest = (rest + chunk).split(b"\n")
-        yield from (json.loads(line) for line in lines)
 
 
 def _reference(image: dict[str, Any]) -> str:
@@ -216,8 +208,8 @@ def prune(unused_for: str, keep_last: int | None, dry_run: bool) -> Any:
     With --keep-last the older tags of every name go as well, unless a task uses them.
     """
     unused_for_s = int(parse_duration(unused_for, "unused-for"))
-    query = f"unused_for_s={unused_for_s}&keep_last={keep_last or 0}&dry_run={'yes' if dry_run else 'no'}"
-    removed = connect.agents().delete(f"/v1/images?{query}").json()
+    query = {"unused_for_s": unused_for_s, "keep_last": keep_last or 0}
+    removed = connect.agents().delete("/v1/images", **query, dry_run="yes" if dry_run else "no").json()
     total = show.size(sum(copy["size_bytes"] for copy in removed["copies"]))
     print(f"{total} {'would be' if dry_run else 'is'} free again", file=sys.stderr)
     return removed

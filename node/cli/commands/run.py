@@ -53,7 +53,7 @@ def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **g
     """
     if interactive or tty:
         _with_terminal(command, given, interactive=interactive, tty=tty)
-    taken = job_body.ask("/v1/jobs?attached=1", command, given)
+    taken = job_body.ask(command, given, attached=1)
     if not quiet:
         print_warnings(taken)
     job_id: int = taken["id"]
@@ -83,7 +83,7 @@ def _with_terminal(command: tuple[str, ...], given: dict[str, Any], *, interacti
     session.check(given, command)
     name = given["name"] or os.path.basename(command[0])
     holder = ("sh", "-c", session.HOLDER)
-    taken = job_body.ask("/v1/jobs", holder, {**given, "name": job_name(name)})
+    taken = job_body.ask(holder, {**given, "name": job_name(name)})
     print_warnings(taken)
     agents = connect.agents()
     raise click.exceptions.Exit(session.run(agents, taken["id"], command, interactive=interactive, tty=tty))

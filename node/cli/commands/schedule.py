@@ -74,13 +74,13 @@ def _step(name: str, text: str, help_text: str) -> None:
     @owner_option
     @connect.asks_node
     def command(names: tuple[str, ...], owner: str | None) -> None:
-        agents, whose = connect.agents(), f"?owner={quote(owner, safe='')}" if owner else ""
+        agents = connect.agents()
 
         def tell(each: str) -> None:
             if name == "rm":
-                agents.delete(_path(each) + whose)
+                agents.delete(_path(each), owner=owner)
                 return
-            told = agents.post(f"{_path(each)}/{name}{whose}", {}).json()
+            told = agents.post(f"{_path(each)}/{name}", {}, owner=owner).json()
             print(told["runs"][-1]["job"] if name == "run" else summary(told))
 
         for_each(names, tell)
@@ -99,9 +99,9 @@ def create(
     body = {**job_body.submission(command, given), **{name: value for name, value in times.items() if value}}
     body.setdefault("timezone", own_timezone())
     flags = {"new": not given["name"], "strict": given["strict"], "test": test}
-    query = "&".join(f"{name}=1" for name, asked in flags.items() if asked)
+    query = {name: 1 for name, asked in flags.items() if asked}
     with job_body.naming_options():
-        told: dict[str, Any] = connect.agents().put(f"{_path(body.get('name', 'job'))}?{query}", body).json()
+        told: dict[str, Any] = connect.agents().put(_path(body.get("name", "job")), body, **query).json()
     output.print_warnings(told)
     return told
 

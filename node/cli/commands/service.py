@@ -203,10 +203,10 @@ def deploy(
     if context.meta.get(AWAITED) == COMPLETED and not plan:
         _run_once(connect.agents(), name, body)
         return
-    agents, path = connect.agents(), _path(name, owner)
-    path += f"{'&' if '?' in path else '?'}plan=1" if plan else ""
+    agents = connect.agents()
+    send = agents.put if anew or WRITTEN in context.meta else agents.patch
     with job_body.naming_options():
-        answer = (agents.put if anew or WRITTEN in context.meta else agents.patch)(path, body).json()
+        answer = send(_path(name), body, owner=owner, plan=1 if plan else None).json()
     output.print_warnings(answer)
     if plan:
         output.print_json(answer) if as_json else print(plan_text(answer))
@@ -229,7 +229,7 @@ def _begin_for_others(
     name, wanted = status["name"], status["version"]
     status = _follow(agents, name, owner, status)
     if status["version"] == wanted and _unhealthy(status):
-        later.append(lambda: _wait_and_tell(agents, name, owner, agents.get(_path(name, owner)).json()))
+        later.append(lambda: _wait_and_tell(agents, name, owner, agents.get(_path(name), owner=owner).json()))
     else:
         _tell(status, wanted)
 
@@ -276,7 +276,7 @@ def _print_services(services: list[dict[str, Any]]) -> None:
 def _trouble(agents: Agents, service: dict[str, Any]) -> str:
     """Say what is wrong with a service, also where all its instances run just now: its keeper knows."""
     with contextlib.suppress(ApiProblem, AgentUnreachable):
-        service = agents.get(_path(service["name"], service["owner"])).json()
+        service = agents.get(_path(service["name"]), owner=service["owner"]).json()
     reasons = (each["reason"] for each in service["instances"])
     return next(filter(None, (service["failed_reason"], *reasons)), "")
 
@@ -288,7 +288,7 @@ def _trouble(agents: Agents, service: dict[str, Any]) -> str:
 @connect.asks_node
 def show(name: str, owner: str | None) -> Any:
     """Show a service: how it is, what is done for it, and where its instances are."""
-    return connect.agents().get(_path(name, owner)).json()
+    return connect.agents().get(_path(name), owner=owner).json()
 
 
 _print_instances = output.table(
@@ -322,7 +322,7 @@ def _print_service(status: dict[str, Any]) -> None:
 def scale(name: str, replicas: int, detach: bool, as_json: bool, owner: str | None) -> None:
     """Have so many instances of a service; those that are there and stay are not touched."""
     agents = connect.agents()
-    status = agents.post(_path(name, owner, "/scale"), {"replicas": replicas}).json()
+    status = agents.post(f"{_path(name)}/scale", {"replicas": replicas}, owner=owner).json()
     _wait_and_tell(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
@@ -336,7 +336,7 @@ def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
     """Have new instances of what a service runs, as carefully as of a new version: after a change of files in a volume,
     or where a program has got into a bad way."""
     agents = connect.agents()
-    status = agents.post(_path(name, owner, "/restart"), {}).json()
+    status = agents.post(f"{_path(name)}/restart", {}, owner=owner).json()
     _wait_and_tell(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
@@ -350,7 +350,7 @@ def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
 def rollback(name: str, version: int | None, detach: bool, as_json: bool, owner: str | None) -> None:
     """Have a service run the version before the present one again, as carefully as any new version."""
     agents = connect.agents()
-    status = agents.post(_path(name, owner, "/rollback"), {"version": version or 0}).json()
+    status = agents.post(f"{_path(name)}/rollback", {"version": version or 0}, owner=owner).json()
     _wait_and_tell(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
@@ -361,7 +361,7 @@ def rollback(name: str, version: int | None, detach: bool, as_json: bool, owner:
 def remove(names: tuple[str, ...], owner: str | None) -> None:
     """End all instances of services, and forget the services. An unknown name does not stop the rest."""
     agents = connect.agents()
-    for_each(names, lambda name: agents.delete(_path(name, owner)))
+    for_each(names, lambda name: agents.delete(_path(name), owner=owner))
 
 
 def plan_text(plan: dict[str, Any]) -> str:
@@ -415,7 +415,7 @@ def _follow(agents: Agents, name: str, owner: str | None, status: dict[str, Any]
         try:
             timeout_s = POLL_S + READ_MARGIN_S
             query = {"wait_s": POLL_S, "revision": status["revision"], "owner": owner}
-            status = agents.get(_path(name, None), read_timeout_s=timeout_s, **query).json()
+            status = agents.get(_path(name), read_timeout_s=timeout_s, **query).json()
             answered_at = time.monotonic()
         except (AgentUnreachable, ApiProblem) as error:
             if not may_pass(error, answered_at):
@@ -450,6 +450,5 @@ def _summary(status: dict[str, Any]) -> str:
     return f"{status['name']}: version {status['version']}, {_state(status)}, {ready}{doing}"
 
 
-def _path(name: str, owner: str | None, more: str = "") -> str:
-    query = f"?owner={quote(owner, safe='')}" if owner else ""
-    return f"/v1/services/{quote(name, safe='')}{more}{query}"
+def _path(name: str) -> str:
+    return f"/v1/services/{quote(name, safe='')}"

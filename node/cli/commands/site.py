@@ -70,7 +70,7 @@ def wake(keys: tuple[str, ...], wait_s: float) -> None:
     """Start or thaw sites, and print where each answers."""
     agents = connect.agents()
     for key in keys:
-        status = agents.post(f"{_path(key)}/wake?wait_s={wait_s:g}", {}).json()
+        status = agents.post(f"{_path(key)}/wake", {}, wait_s=f"{wait_s:g}").json()
         if status["phase"] != "awake":
             why = f": {status['reason']}" if status["reason"] else ""
             raise CommandError(f"{key} is {status['phase']}{why}", TASK_FAILED)

@@ -53,10 +53,10 @@ def submit(
     if beside := next((name for name, value in times.items() if value is not None), None):
         raise click.UsageError(f"--{beside} goes with --every")
     if test_only:
-        forecast = job_body.ask("/v1/jobs?test_only=1", command, {**given, "strict": False})
+        forecast = job_body.ask(command, {**given, "strict": False}, test_only=1)
         output.print_json(forecast) if as_json else print(forecast_text(forecast))
         return
-    accepted = job_body.ask("/v1/jobs", command, given)
+    accepted = job_body.ask(command, given)
     output.print_warnings(accepted)
     if as_json:
         output.print_json(accepted)

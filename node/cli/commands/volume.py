@@ -47,9 +47,10 @@ def list_volumes(owner: str | None) -> Any:
 @connect.asks_node
 def remove(names: tuple[str, ...], owner: str | None, lost: bool) -> None:
     """Delete volumes with all that is in them. Nothing else ever does."""
-    query = "&".join([*([f"owner={quote(owner)}"] if owner else []), *(["lost=yes"] if lost else [])])
     for name in names:
-        connect.agents().delete(f"/v1/volumes/{quote(name, safe='')}?{query}")
+        connect.agents().delete(
+            f"/v1/volumes/{quote(name, safe='')}", owner=owner or None, lost="yes" if lost else None
+        )
 
 
 IMAGE = click.option("--image", default="busybox", show_default=True, help="The image that opens it: any with `sleep`.")
