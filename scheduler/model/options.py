@@ -311,7 +311,7 @@ LIFE = (
     Option("signal", "life.warn_signal", Value("warning", "[B:]NAME[@TIME]"),
            "Warn a task so long before its time limit (60s); B: its command alone.",
            f"A process that does nothing about it dies of most signals. {SIGNALS}"),
-    Option("signal", "life.warn_s", TOGETHER, "So long before the time limit, which the job must name itself.",
+    Option("signal", "life.warn_s", TOGETHER, "So long before the time limit, which all but scripts must name.",
            "A frozen task gets it when it goes on."),
     Option("signal", "life.warn_alone", TOGETHER, "The task's command alone gets it, and nothing that it started.",
            "Without it a script's shell does not get it, and what it started does "

@@ -178,7 +178,8 @@ def _check_life(spec: JobSpec) -> None:
     expected = "false with `init`, `reuse`, a batch script or tasks that run together: there an init is process 1"
     _require(not (spec.life.systemd and spec.has_init), "life.systemd", True, expected)
     warn_s, limit_s = spec.life.warn_s, spec.time_limit_s
-    in_time = not warn_s or (limit_s is not None and warn_s < limit_s)
+    # As in Slurm, a script's warning comes at once where its limit is shorter, and never where it has none.
+    in_time = not warn_s or spec.script is not None or (limit_s is not None and warn_s < limit_s)
     _require(in_time, "life.warn_s", warn_s, "less than the job's own time_limit_s")
 
 
