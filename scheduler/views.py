@@ -39,6 +39,8 @@ class TaskView(msgspec.Struct, frozen=True):
     condition: Condition = NO_CONDITION
     started_unix_s: float = 0.0
     previous: tuple[PreviousAttempt, ...] = ()
+    time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
+    """Where it is another than the job's."""
 
     @property
     def stood(self) -> FreezeTotals:
@@ -279,6 +281,7 @@ def _task(job: Job, index: int, record: TaskRecord, pending_reason: str) -> Task
     since_unix_s = job.started_unix_s.get(index, 0.0)
     if record.result is not None and state.final:
         since_unix_s = record.result.started_unix_s
+    limit_s = job.record.time_limit_of(index, record.attempt)
     return TaskView(
         index,
         state,
@@ -291,6 +294,7 @@ def _task(job: Job, index: int, record: TaskRecord, pending_reason: str) -> Task
         condition,
         since_unix_s,
         record.previous,
+        msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
     )
 
 

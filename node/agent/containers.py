@@ -55,6 +55,7 @@ from scheduler.placement.requirements import (
     PULLS,
     REGISTRY,
     SERVICES,
+    TIME,
     VERSION,
 )
 
@@ -196,7 +197,7 @@ class NodeContainers:
     def meter(self, base: BaseParts) -> UsageMeter:
         runtime, network, policy = base.runtime, base.network, base.limit_policy
         guaranteed = {GUARANTEED} if self._config.resources.guarantees else set()
-        own = policy.labels(runtime.abilities | guaranteed)
+        own = policy.labels(runtime.abilities | guaranteed | {TIME})
         own |= self._host_grants(base.peers).labels(runtime.features)
         own |= network.labels() if network is not None else {}
         own |= {CHECKS: checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}

@@ -35,6 +35,7 @@ from scheduler.placement.requirements import (
     LIMITS,
     MAXIMUM,
     MEMORY_NODE,
+    TIME,
 )
 
 log = logs.get("limits")
@@ -112,7 +113,7 @@ class LimitPolicy(msgspec.Struct, frozen=True):
 
 ADVERTISED = frozenset(
     ("swap", "soft", "high", "swappiness", "oom-group", "cpu-period", "cpuset", "disk", "disk-weight", "net-class")
-) | {"rlimits", FREEZE, GUARANTEED}
+) | {"rlimits", FREEZE, GUARANTEED, TIME}
 """What every node has, memory, CPU and process count, goes without saying."""
 
 

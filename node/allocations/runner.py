@@ -302,8 +302,8 @@ class AllocationRunner:
             return "it does not run (any more)"
         usual = usual_limits(allocation.spec, services.settings, services.offered)
         try:
-            spec = reduced(replace(now, labels=labels_of(allocation), **usual), services.runtime.features)
-            await services.limiter.change(spec, allocation.spec.limits)
+            spec = replace(now, labels=labels_of(allocation), time_limit_s=allocation.spec.time_limit_s, **usual)
+            await services.limiter.change(reduced(spec, services.runtime.features), allocation.spec.limits)
         except EXPECTED as error:
             return str(getattr(error, "reason", error))
         except Exception as bug:

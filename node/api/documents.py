@@ -160,6 +160,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     `health`: starting, healthy or unhealthy where it is checked, and what its last check that counted said. A `frozen`
     task is running, but stands still; by preemption for the job `frozen_for`. Before, and until it ended, preemption
     froze it `frozen_times` and for `frozen_s` in all. `previous`: its last attempts before this one, oldest first.
+    `time_limit_s`: where it was given another than its job has.
     """
 
     index: int
@@ -178,6 +179,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     frozen_times: int = 0
     frozen_s: float = 0.0
     started_unix_s: float = 0.0
+    time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
     result: ResultDocument | None = None
     previous: tuple[PreviousAttemptDocument, ...] = ()
 

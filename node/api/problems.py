@@ -39,6 +39,7 @@ from node.images.errors import FetchInterrupted, ImageError, ImageInUse
 from node.plain_text import without_tokens
 from scheduler.model.errors import (
     ForeignJob,
+    ForOperators,
     InvalidSpec,
     NotPossible,
     Overloaded,
@@ -70,6 +71,7 @@ _KINDS: list[tuple[type[Exception], int, str, str]] = [
     (BadToken, 401, "bad-token", "Who calls?"),
     (BadSeal, 401, "bad-seal", "Not of this cluster"),
     (NotPermitted, 403, "not-permitted", "Not yours to do"),
+    (ForOperators, 403, "not-permitted", "Not yours to do"),
     (UnknownJob, 404, "unknown-job", "No such job"),
     (UnknownService, 404, "unknown-service", "No such service"),
     (UnknownSchedule, 404, "not-found", "Not found"),

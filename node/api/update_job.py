@@ -24,6 +24,7 @@ from node.api.routes import route
 from node.api.syntax import TASK_INDEX_MAX
 from node.errors import InvalidValue, NotPermitted
 from scheduler.model.errors import InvalidSpec, NotPossible
+from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
 from scheduler.model.options import OPTIONS
 
@@ -73,8 +74,11 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
     spec = changed(former, change)
     if spec.priority > former.priority and not context.principal.operator:
         raise NotPermitted(f"only operators may raise a job's priority; that of job {job_id} is {former.priority}")
+    timed, caller = getattr(change, "time_limit_s", UNSET) is not UNSET, context.principal
     try:
-        outcome = await context.services.jobs.update_job(job_id, spec, chosen, by=context.principal.name)
+        outcome = await context.services.jobs.update_job(
+            UpdateJob(job_id, spec, chosen, caller.name, timed=timed, operator=caller.operator)
+        )
     except InvalidSpec as error:
         raise InvalidValue(body_field(error.field), error.value, error.expected) from None
     if outcome.refusals:

@@ -30,7 +30,6 @@ from scheduler.model.events import (
     UpdateJob,
 )
 from scheduler.model.job import JobSpec, State
-from scheduler.model.ranges import Ranges
 from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.spec.user import HOST_IMAGE
 
@@ -139,12 +138,12 @@ class HomeService:
             msgspec.structs.replace(why, summary=f"{why.summary}; its volume {own[0]} lies on {node}") if node else why
         )
 
-    async def update_job(self, job_id: int, spec: JobSpec, tasks: Ranges = (), *, by: str = "") -> UpdateStatus:
-        """Give a live job, or tasks of it that run, the limits of this spec; return how it went, once that is known.
+    async def update_job(self, change: UpdateJob) -> UpdateStatus:
+        """Give a live job, or tasks of it that run, other limits; return how it went, once that is known.
 
-        Raises InvalidSpec, UnknownJob or NotPossible with nothing changed.
+        Raises InvalidSpec, UnknownJob, NotPossible or ForOperators with nothing changed.
         """
-        revision = await self.ask(UpdateJob(job_id, spec, tasks, by))
+        job_id, revision = change.job_id, await self.ask(change)
         while not (view := self.machine.update_status(job_id)).done and view.revision == revision:
             await self._changed(job_id)
         return view

@@ -12,6 +12,7 @@ Owns: names, formats and atomicity of those files. May not know: processes, LXC,
     running     written when the command is being executed
     stop, lease orders to a running supervisor, SIGHUP has it look: a grace in ms; a deadline in ms of CLOCK_BOOTTIME
                 a supervisor that gets SIGTERM ends its container in order, as lost: the host is being shut down
+    signal, time_limit      more such orders, which it removes as it carries them out; the limit in ms from the start
     exit        how it ended; once there, never changed. Not synced: a power loss takes the container along, and its
                 home starts a new attempt
     stdout, stdout.OFFSET, reader.stdout, stderr, ...      see logs.py

@@ -12,11 +12,13 @@ one (it ended, or never began).
 
 from __future__ import annotations
 
+import math
 import signal
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -46,7 +48,7 @@ if TYPE_CHECKING:
 
 KILL_TIMEOUT_S = 10.0
 KILL_ALONE_TIMEOUT_S = 5.0
-SIGNAL_TIMEOUT_S = 5.0
+ORDER_TIMEOUT_S = 5.0
 POLL_INTERVAL_S = 0.002
 
 
@@ -54,7 +56,7 @@ def supervisor_options(spec: ContainerSpec) -> list[tuple[str, object]]:
     """What a supervisor must know to end a container without us."""
     return [
         ("grace_ms", int(spec.stop_grace_s * 1000)),
-        ("time_limit_ms", int((spec.time_limit_s or 0) * 1000)),
+        ("time_limit_ms", _time_limit_ms(spec)),
         ("stop_signal", _number(spec.stop_signal)),
         ("warn_signal", _number(spec.warn_signal) if spec.warn_signal else 0),
         ("warn_ms", int(spec.warn_s * 1000)),
@@ -63,6 +65,10 @@ def supervisor_options(spec: ContainerSpec) -> list[tuple[str, object]]:
         ("terminal", int(spec.terminal)),
         ("stdin_open", int(spec.stdin_open)),
     ]
+
+
+def _time_limit_ms(spec: ContainerSpec) -> int:
+    return math.ceil((spec.time_limit_s or 0) * 1000)
 
 
 async def set_to_at_once(work: Callable[..., None], *arguments: object) -> None:
@@ -206,7 +212,8 @@ class Runtime(ABC):
         raise StartError(spec.name, wrong)
 
     async def update(self, spec: ContainerSpec) -> None:
-        """Changes a running container's limits to those of this spec, and reads them back. Nothing else changes.
+        """Changes a running container's limits to those of this spec, and reads them back; its time limit and its
+        labels, too. Nothing else changes.
 
         Raises ContainerError, with the former limits in force again; UnsupportedError as `prepare`.
         """
@@ -217,15 +224,28 @@ class Runtime(ABC):
         old = directory.spec()
         if old is None or directory.exit() is not None or not directory.is_locked():
             raise UpdateError(spec.name, "it does not run (any more)")
-        new = with_limits(old, spec)
-        if new != old:
-            await trio.to_thread.run_sync(self._update, directory, old, new)
+        new = replace(with_limits(old, spec), time_limit_s=spec.time_limit_s, labels=spec.labels)
+        if new == old:
+            return
+        await trio.to_thread.run_sync(self._update, directory, old, new)
+        if new.time_limit_s != old.time_limit_s and (why := await self._set_time_limit(directory, new)):
+            await trio.to_thread.run_sync(self._update, directory, new, old)
+            raise UpdateError(spec.name, why)
+
+    async def _set_time_limit(self, directory: ContainerDirectory, spec: ContainerSpec) -> str:
+        """Return why its supervisor keeps the former one, if it does."""
+        try:
+            taken = await self._order(directory, "time_limit", str(_time_limit_ms(spec)))
+        except OSError as error:
+            return str(error)
+        return "" if taken else "it keeps its time limit: it is ending, or an earlier release started it"
 
     def _update(self, directory: ContainerDirectory, old: ContainerSpec, new: ContainerSpec) -> None:
         """The intent is written first: whoever takes over after a death in between changes from there."""
         try:
             directory.write_changed(new)
-            self._change(old, new)
+            if with_limits(old, new) != old:
+                self._change(old, new)
         except (ContainerError, OSError) as error:
             with suppress(OSError):
                 directory.write_changed(old)
@@ -247,17 +267,24 @@ class Runtime(ABC):
         directory = self._known(name)
         if not directory.is_locked() or directory.exit() is not None:
             raise SignalError(name, "it does not run (any more)")
-        order = directory.path / "signal"
-        directory.write(order.name, f"{_number(signal_name)} {WHOM.index(whom)}".encode())
-        await self._notify(directory)
+        sent = await self._order(directory, "signal", f"{_number(signal_name)} {WHOM.index(whom)}")
+        if not sent and directory.is_locked():
+            raise SignalError(name, "its supervisor does not answer; an older release that started it knows no signals")
+
+    async def _order(self, directory: ContainerDirectory, name: str, text: str) -> bool:
+        """Return whether the supervisor took an order, which it shows by removing the file. Else it is taken back."""
+        order, taken = directory.path / name, True
+        directory.write(name, text.encode())
         try:
-            with trio.move_on_after(SIGNAL_TIMEOUT_S):
+            with trio.move_on_after(ORDER_TIMEOUT_S):
+                await self._notify(directory)
                 while order.exists() and directory.is_locked():  # noqa: ASYNC110
                     await trio.sleep(POLL_INTERVAL_S)
-                return
         finally:
-            order.unlink(missing_ok=True)
-        raise SignalError(name, "its supervisor does not answer; an older release that started it knows no signals")
+            with suppress(FileNotFoundError):
+                order.unlink()
+                taken = False
+        return taken
 
     async def freeze(self, name: str) -> None:
         """Stops all its processes where they are, memory kept; returns when they stand. Its time limit and its lease

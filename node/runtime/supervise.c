@@ -70,10 +70,10 @@ static struct {
     enum phase phase;
     pid_t child;
     int ended, status, timer, signals, ready, oom, oom_above, command, rest_tries, link, notes, cleared, cut_off, peak;
-    int64 seek_at, seek_slowly_at, rest_at, deadline, start_by, look_at, limit_at, warn_at, stop_at, lasts_at, ooms, started_unix_ms;
+    int64 seek_at, seek_slowly_at, rest_at, deadline, start_by, look_at, started_at, limit_at, warn_at, stop_at, lasts_at, ooms, started_unix_ms;
     int64 reaped_cpu_ns, reaped_peak;              /* of all children, for who has no control groups */
     int64 former_ooms, former_kills, former_cpu_ns; /* of who used the container before */
-    int told, deaf, alone, suspect, timed_out, lease_expired, shut_down, is_last;
+    int warned, told, deaf, alone, suspect, timed_out, lease_expired, shut_down, is_last;
     char error[TEXT_MAX];
     struct stream out, err;
 } self = {.timer = -1, .ready = -1, .oom = -1, .oom_above = -1, .command = -1, .link = -1, .notes = -1, .peak = -1,
@@ -142,7 +142,14 @@ static void tell(void) {                           /* the command may not have b
 }
 
 static void warn(int64 now) {
-    self.warn_at = send_signal(orders.warn_signal, orders.warn_whom) ? 0 : now + TELL_RETRY_MS;
+    self.warned = send_signal(orders.warn_signal, orders.warn_whom);
+    self.warn_at = self.warned ? 0 : now + TELL_RETRY_MS;
+}
+
+static void set_time_limit(int64 limit_ms) {       /* from its start; 0: none. As in Slurm it is warned once */
+    self.limit_at = limit_ms > 0 ? self.started_at + limit_ms : 0;
+    if (!self.limit_at || !orders.warn_signal || self.warned) self.warn_at = 0;
+    else self.warn_at = self.limit_at > orders.warn_ms ? self.limit_at - orders.warn_ms : 1;
 }
 
 static int64 count_ooms(void) {                    /* how often its own limit was met; v1 tells it of any above, too */
@@ -272,13 +279,14 @@ static void on_deadline(void) {
 }
 
 static void on_orders(void) {
-    int64 grace_ms = read_number("", "stop", "");
+    int64 grace_ms = read_number("", "stop", ""), limit_ms = read_number("", "time_limit", "");
     char text[32];
     int number, whom;
     if (self.phase == RUNNING && read_text("", "signal", text, sizeof text) > 0) {
         if (sscanf(text, "%d %d", &number, &whom) == 2) send_signal(number, whom);
         unlink("signal");                          /* the agent sees by that that it was sent */
     }
+    if (self.phase == RUNNING && limit_ms >= 0 && unlink("time_limit") == 0) set_time_limit(limit_ms);    /* unless taken back */
     if (self.phase == RUNNING) plan();
     if (grace_ms >= 0) begin_stop(grace_ms);
 }
@@ -292,8 +300,8 @@ static void on_started(void) {
     if (!orders.guest) self.look_at = now_ms(CLOCK_BOOTTIME) + LOOK_MS;
     if (orders.lxc && !orders.guest && !orders.first)          /* LXC's init has not forked the command yet */
         self.seek_at = now_ms(CLOCK_BOOTTIME) + TELL_RETRY_MS, self.seek_slowly_at = self.seek_at + LOOK_MS;
-    if (orders.time_limit_ms > 0) self.limit_at = now_ms(CLOCK_BOOTTIME) + orders.time_limit_ms;
-    if (self.limit_at && orders.warn_signal) self.warn_at = self.limit_at > orders.warn_ms ? self.limit_at - orders.warn_ms : 1;
+    self.started_at = now_ms(CLOCK_BOOTTIME);
+    set_time_limit(orders.time_limit_ms);
     if (range.at_work) { plan(); return; }
     record_running();
     if (write(STATUS_FD, "started\n", 8) < 0) { /* the agent is gone: the record will tell the next one */ }

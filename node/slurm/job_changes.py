@@ -16,20 +16,24 @@ from node.slurm.syntax import parse_memory, parse_time
 
 FIELDS = (
     "TimeLimit", "Priority", "Nice", "ArrayTaskThrottle", "MinMemoryNode", "MinMemoryCPU", "NumCPUs", "NumNodes",
-    "NumTasks", "StartTime", "Partition", "Dependency", "Comment", "Name", "JobName",
+    "NumTasks", "StartTime", "Partition", "Dependency", "Comment", "Name", "JobName", "EndTime",
 )  # fmt: skip
 NOT_SUPPORTED = "Requested operation not supported on this system"
+DENIED = "Access/permission denied"
 BAD_NODE_COUNT = "Node count specification invalid"
 _SENTENCES = SENTENCES | {"queueing.after": "Circular job dependency", "gang.nodes": BAD_NODE_COUNT}
 
 
-def change_body(fields: Mapping[str, str], asked: Mapping[str, Any], nodes_max: int) -> dict[str, Any]:
+def change_body(
+    fields: Mapping[str, str], asked: Mapping[str, Any], nodes_max: int, start_unix_s: float = 0.0
+) -> dict[str, Any]:
     """Return the body; `asked`: what the job has now, `nodes_max`: the cluster's. Raises InvalidValue, OptionError."""
     body: dict[str, Any] = {"queueing": {}, "script": {}, **_sizes(fields, asked, nodes_max)}
     for name, value in fields.items():
         match name:
-            case "TimeLimit":
-                body["time_limit_s"] = _time_limit_s(value, asked)
+            case "TimeLimit" | "EndTime":
+                ends = name == "EndTime"
+                body["time_limit_s"] = _until_s(value, start_unix_s) if ends else _time_limit_s(value, asked)
             case "Priority":
                 body["priority"] = _number(name, value, signed=True)
             case "Nice":
@@ -37,9 +41,7 @@ def change_body(fields: Mapping[str, str], asked: Mapping[str, Any], nodes_max: 
             case "ArrayTaskThrottle":
                 body["at_once"] = _number(name, value)
             case "StartTime":
-                from node.notation.moments import read_moment
-
-                body["queueing"]["begin_unix_s"] = read_moment(value, name, time.time())
+                body["queueing"]["begin_unix_s"] = _moment(name, value)
             case "Partition":  # of several the first counts, as when a job is submitted
                 first = value.partition(",")[0]
                 body["queueing"]["partition"] = "" if first == DEFAULT_PARTITION else first
@@ -73,6 +75,18 @@ def _sizes(fields: Mapping[str, str], asked: Mapping[str, Any], nodes_max: int) 
     return body
 
 
+def _until_s(end: str, start_unix_s: float) -> int:
+    if not start_unix_s:
+        raise InvalidValue("EndTime", end, "it is for a job that runs; give this one a TimeLimit")
+    return round(_moment("EndTime", end) - start_unix_s)
+
+
+def _moment(name: str, value: str) -> float:
+    from node.notation.moments import read_moment
+
+    return read_moment(value, name, time.time())
+
+
 def _number(name: str, value: str, *, signed: bool = False) -> int:
     if not (value.removeprefix("-") if signed else value).isdecimal():
         raise OptionError(f'error: Invalid numeric value "{value}" for {name}.')
@@ -91,6 +105,8 @@ def _time_limit_s(value: str, asked: Mapping[str, Any]) -> float | None:
 
 def refusal(problem: ApiProblem, state: str) -> str:
     """Return Slurm's sentence for a change that was refused; `state`: the job's."""
+    if problem.status == 403:
+        return DENIED
     if state not in ("pending", "running"):
         return "Job has already finished"
     usual = "Job is no longer pending execution" if state == "running" else NOT_SUPPORTED

@@ -68,11 +68,13 @@ class Line:
         attempt: int = 0,
         held: bool = False,
         element_id: int = 0,
+        task: Mapping[str, Any] | None = None,
     ) -> None:
         self.job, self.state, self.index, self.waiting, self.nodes = job, state, index, waiting, nodes
         self.start_unix_s, self.end_unix_s = start_unix_s, end_unix_s
         self.result: Mapping[str, Any] = result or {}
         self.attempt, self.held, self.element_id = attempt, held, element_id
+        self.task: Mapping[str, Any] = task or {}
 
     def but(self, **changed: Any) -> Line:
         return Line(**{**vars(self), **changed})
@@ -99,9 +101,9 @@ class Line:
 
     @property
     def asked(self) -> Mapping[str, Any]:
-        """What the job was submitted with."""
+        """What the job was submitted with, or was given since."""
         asked: Mapping[str, Any] = self.job["asked"]
-        return asked
+        return {**asked, "time_limit_s": self.task["time_limit_s"]} if "time_limit_s" in self.task else asked
 
     @property
     def name(self) -> str:
@@ -281,6 +283,7 @@ def _whole(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> Line:
         end_unix_s=job.get("ended_unix_s", 0.0),
         result=result,
         attempt=worst.get("attempt", 0),
+        task=worst,
     )
 
 
@@ -298,6 +301,7 @@ def _element(job: Mapping[str, Any], task: Mapping[str, Any]) -> Line:
         attempt=task.get("attempt", 0),
         held=task.get("reason") == "held",
         element_id=task.get("job_id") or element_number(job["id"], task["index"]),
+        task=task,
     )
 
 

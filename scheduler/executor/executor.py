@@ -290,7 +290,7 @@ class Executor(Part):
             fx.act(RemoveContainer(event.id))
             return
         if local.result is None:
-            self.updates.allocation_ended(fx, event.id)
+            self.updates.allocation_ended(fx, local, event.result)
             self._timers.cancel(("instance_stop", event.id))
             self._count_out(local)
             self.freezer.allocation_ended(fx, local)

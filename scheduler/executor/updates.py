@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import inf
 
 import msgspec
 
@@ -10,11 +11,12 @@ from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.actions import UpdateContainer
+from scheduler.model.config import expected_run_s
 from scheduler.model.events import ContainerUpdated
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import TasksUpdated, UpdateTasks
 from scheduler.model.resources import Resources
-from scheduler.model.task import Allocation, AllocationId
+from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.overcommit.node import claim_of
 from scheduler.placement.fit import first_unmet, shortage
 from scheduler.placement.requirements import describe_missing, requirements
@@ -68,6 +70,7 @@ class ContainerUpdates(NodePart):
             self._send(fx, update, NOT_RUNNING)
             return
         if not event.why:
+            self._move_end(local, update.changed.spec)
             local.allocation = update.changed
             local.write(fx)
         changed = local.allocation
@@ -77,12 +80,20 @@ class ContainerUpdates(NodePart):
     def is_updating(self, id_: AllocationId) -> bool:
         return id_ in self._updates
 
-    def allocation_ended(self, fx: Effects, id_: AllocationId) -> None:
-        update = self._updates.pop(id_, None)
+    def allocation_ended(self, fx: Effects, local: LocalAllocation, result: Result) -> None:
+        """A shorter time limit may end a task before the runtime has answered."""
+        update = self._updates.pop(local.allocation.id, None)
         if update is not None:
-            self._send(fx, update, NOT_RUNNING)
+            shorter = (update.changed.spec.time_limit_s or inf) < (local.allocation.spec.time_limit_s or inf)
+            self._send(fx, update, "" if shorter and result.timed_out else NOT_RUNNING)
 
     # --- inside
+
+    def _move_end(self, local: LocalAllocation, spec: JobSpec) -> None:
+        """Backfill plans by the ends that nodes report."""
+        id_, before_s = local.allocation.id, expected_run_s(local.allocation.spec, self._config)
+        if not local.stopping and (after_s := expected_run_s(spec, self._config)) != before_s:
+            self._capacity.set_end(id_, self._capacity.end_of(id_) + after_s - before_s)
 
     def _running(self, id_: AllocationId) -> LocalAllocation | None:
         local = self._allocations.get(id_)

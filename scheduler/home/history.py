@@ -90,7 +90,7 @@ def _line(job: Job, index: int) -> EndedTask:
         submitted_unix_s=record.submitted_unix_s,
         started_unix_s=result.started_unix_s,
         ended_unix_s=result.ended_unix_s,
-        time_limit_s=spec.time_limit_s,
+        time_limit_s=record.time_limit_of(index, task.attempt),
         cpu_milli=spec.request.cpu_milli,
         memory_bytes=spec.request.memory_bytes,
         gang=spec.gang.size if spec.gang is not None else 0,

@@ -51,7 +51,7 @@ from scheduler.home.task_actions import TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.unfit_nodes import UnfitNodes
-from scheduler.home.updates import JobUpdates
+from scheduler.home.updates import JobUpdates, is_longer
 from scheduler.home.usage import UsageCounters
 from scheduler.model.errors import UnknownJob
 from scheduler.model.events import BeginTimeline, CancelJob, HoldJob, ReleaseJob, UpdateJob, WithdrawJobs
@@ -294,7 +294,7 @@ class Home(Part):
         self.eligibility.check_change(job, event.spec)
         if event.spec.queueing.partition != (former := job.spec.queueing.partition):
             event = msgspec.structs.replace(event, spec=self._job_policy.moved(job.record.owner, event.spec, former))
-        if event.spec.time_limit_s != job.spec.time_limit_s:
+        if not event.operator and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):
             self._job_policy.check_time_limit(event.spec)
         revision = self.updates.on_update_job(fx, job, event)
         tell_job(fx, job, NoticeKind.JOB_CHANGED, "its limits are changed", by=event.by, tasks=event.tasks)

@@ -4,6 +4,8 @@ Owns what is under way, one change a job. A node reserves the larger of the old 
 works, so that neither way can fail for lack of capacity. The job's spec changes when all its live tasks took the
 change; when one refuses, those that took it are asked to go back. A home that ends in the middle forgets the change:
 some tasks may have it then, and asking again is harmless.
+
+As in Slurm, only operators may lengthen the time limit of what runs: the starts of others were planned by it.
 """
 
 from __future__ import annotations
@@ -11,18 +13,21 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from math import inf
 
 import msgspec
 
 from scheduler.core.effects import Effects
+from scheduler.core.records import put_job
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.model.errors import NotPossible
+from scheduler.model.errors import ForOperators, NotPossible
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import TasksUpdated, UpdateTasks
 from scheduler.model.ranges import Ranges, has
 from scheduler.model.task import AllocationId
+from scheduler.placement.requirements import LIMITS, TIME
 from scheduler.settings.shared import Part, Shared
 
 REPEAT_S = 1.0
@@ -45,11 +50,12 @@ class UpdateStatus(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class _Asked:
-    """One change of a job: `spec` is what the waiting ones are asked to take."""
+    """One change of a job: `spec` is what the waiting ones are asked to take; its time limit only if `timed`."""
 
     revision: int
     spec: JobSpec
     whole_job: bool
+    timed: bool
     deadline_s: float
     waiting: dict[AllocationId, str]
     taken: dict[AllocationId, str] = field(default_factory=dict)
@@ -73,15 +79,18 @@ class JobUpdates(Part):
 
     def on_update_job(self, fx: Effects, job: Job, event: UpdateJob) -> int:
         """Ask the nodes, or change the job at once where nothing of it runs; return the change's revision. Raises
-        NotPossible, with nothing changed."""
+        NotPossible or ForOperators, with nothing changed."""
         self._check(job, event.spec)
         of_queue = event.spec != job.spec and _is_of_queue(job.spec, event.spec)
         if event.tasks and (of_queue or event.spec.queueing != job.spec.queueing):
             raise NotPossible(f"the tasks of job {job.id} wait in the queue together; change the whole job")
-        waiting = {} if of_queue else self._concerned(job, event.tasks)
+        timed = event.timed or event.spec.time_limit_s != job.spec.time_limit_s
+        waiting = {} if of_queue and not timed else self._concerned(job, event.tasks)
+        if timed:
+            self._check_time_limit(job, event, waiting)
         self._revision += 1
         revision = self._revision
-        asked = _Asked(revision, event.spec, not event.tasks, fx.now + TIMEOUT_S, waiting)
+        asked = _Asked(revision, event.spec, not event.tasks, timed, fx.now + TIMEOUT_S, waiting)
         self._asked[job.id] = asked
         self._outcomes[job.id] = UpdateStatus(revision)
         self._send_pending(fx, job.id, asked)
@@ -93,12 +102,26 @@ class JobUpdates(Part):
             raise NotPossible(f"job {job.id} has ended")
         if job.id in self._asked:
             raise NotPossible(f"another change of job {job.id} is under way; try again in a moment")
-        if spec.time_limit_s != job.spec.time_limit_s and job.live:
-            raise NotPossible(f"job {job.id} runs: its time limit can be changed only while it waits")
         if spec.queueing != job.spec.queueing and not job.waiting:
             raise NotPossible(f"job {job.id} waits no more: when and where it may begin can't be changed")
         if job.tasks and _layout(spec) != _layout(job.spec):
             raise NotPossible(f"job {job.id} was given nodes: its nodes, tasks and aftercorr stay; submit it again")
+
+    def _check_time_limit(self, job: Job, event: UpdateJob, running: Mapping[AllocationId, str]) -> None:
+        if event.tasks and job.spec.gang is not None:
+            raise NotPossible(f"the tasks of job {job.id} end together; change the time limit of the whole job")
+        if running and not event.timed and event.spec.queueing.partition != job.spec.queueing.partition:
+            raise NotPossible(f"that partition would give running tasks of job {job.id} a time limit; name one")
+        if job.ranges and not event.tasks:
+            raise NotPossible(f"tasks of job {job.id} are being started; try again in a moment, or hold it meanwhile")
+        for id_, name in running.items():
+            limit_s, node = job.record.time_limit_of(id_.index, id_.attempt), self._view.get(name)
+            if limit_s == event.spec.time_limit_s:
+                continue
+            if not event.operator and is_longer(event.spec.time_limit_s, limit_s):
+                raise ForOperators(f"only operators may give a running job more time; job {job.id} has {limit_s:g} s")
+            if node is None or TIME not in node.labels.get(LIMITS, "").split(","):
+                raise NotPossible(f"job {job.id} runs on {name}, whose release can't change the time limit of a task")
 
     def _concerned(self, job: Job, tasks: Ranges) -> dict[AllocationId, str]:
         indices = [index for index in job.live if not tasks or has(tasks, index)]
@@ -152,11 +175,14 @@ class JobUpdates(Part):
         self._settle(fx, job_id, asked)
 
     def _send_pending(self, fx: Effects, job_id: int, asked: _Asked) -> None:
-        by_node: dict[str, list[tuple[int, int]]] = {}
+        by_node: dict[tuple[str, float | None], list[tuple[int, int]]] = {}
         for id_, node in asked.waiting.items():
-            by_node.setdefault(node, []).append((id_.index, id_.attempt))
-        for node, tasks in by_node.items():
-            fx.send(node, UpdateTasks(job_id, asked.revision, asked.spec, tuple(tasks)))
+            own_s = self._jobs[job_id].record.time_limit_of(id_.index, id_.attempt)
+            limit_s = asked.spec.time_limit_s if asked.timed and not asked.going_back else own_s
+            by_node.setdefault((node, limit_s), []).append((id_.index, id_.attempt))
+        for (node, limit_s), tasks in by_node.items():
+            spec = msgspec.structs.replace(asked.spec, time_limit_s=limit_s)
+            fx.send(node, UpdateTasks(job_id, asked.revision, spec, tuple(tasks)))
         if by_node:
             self._timers.set(("job_updates", job_id), fx.now + REPEAT_S)
 
@@ -170,13 +196,21 @@ class JobUpdates(Part):
             return
         del self._asked[job_id]
         self._timers.cancel(("job_updates", job_id))
-        if not asked.refusals and asked.whole_job and job is not None:
-            self._commit(fx, job, asked.spec)
+        if not asked.refusals and job is not None:
+            self._keep(fx, job, asked)
         self._outcomes[job_id] = UpdateStatus(asked.revision, True, len(asked.taken), tuple(asked.refusals))
         self._outcomes.move_to_end(job_id)
         while len(self._outcomes) > OUTCOMES_MAX:
             self._outcomes.popitem(last=False)
         fx.job_changed(job_id)
+
+    def _keep(self, fx: Effects, job: Job, asked: _Asked) -> None:
+        if asked.timed:
+            job.record = msgspec.structs.replace(job.record, own_time_limits=_own_time_limits(job, asked))
+        if asked.whole_job:
+            self._commit(fx, job, asked.spec)
+        elif asked.timed:
+            put_job(fx, job.record)
 
     def _go_back(self, fx: Effects, job: Job, asked: _Asked) -> None:
         self._revision += 1
@@ -184,6 +218,21 @@ class JobUpdates(Part):
         asked.waiting, asked.taken = asked.taken, {}
         asked.deadline_s = fx.now + TIMEOUT_S
         self._send_pending(fx, job.id, asked)
+
+
+def is_longer(limit_s: float | None, other_s: float | None) -> bool:
+    return (limit_s or inf) > (other_s or inf)
+
+
+def _own_time_limits(job: Job, asked: _Asked) -> tuple[tuple[int, int, float | None], ...]:
+    """Return those that differ from the job's after a change; also of tasks that began while their nodes were asked."""
+    limits = {(index, attempt): limit_s for index, attempt, limit_s in job.record.own_time_limits}
+    for index in job.live:  # these last, so that it is ended ones that are forgotten
+        id_ = index, job.tasks[index].attempt
+        limits[id_] = limits.pop(id_, job.spec.time_limit_s)
+    limits |= {(id_.index, id_.attempt): asked.spec.time_limit_s for id_ in asked.taken}
+    usual_s = asked.spec.time_limit_s if asked.whole_job else job.spec.time_limit_s
+    return tuple((*id_, limit_s) for id_, limit_s in limits.items() if limit_s != usual_s)[-TASKS_MAX:]
 
 
 def _layout(spec: JobSpec) -> tuple[object, ...]:

@@ -48,6 +48,10 @@ class NotPossible(SchedulerError):
     """The caller's fault: what is asked for can't be done to this thing in its state, or not by this caller."""
 
 
+class ForOperators(SchedulerError):
+    """The caller's fault: only operators may do that."""
+
+
 class ForeignJob(SchedulerError):
     """The caller's fault: the job's home is another node."""
 

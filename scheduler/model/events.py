@@ -292,13 +292,18 @@ class UpdateJob(Event, frozen=True, gc=False):
     """Give a job's running tasks (or those of these indices) the limits of this spec, and with all of them the job.
 
     `Outcome.answer` is the revision; JobChanged follows when `Scheduler.amendment` says that it is done. Raises
-    InvalidSpec, UnknownJob or NotPossible with nothing changed.
+    InvalidSpec, UnknownJob, NotPossible or ForOperators with nothing changed.
+
+    `timed`: the time limit was named, so also tasks that have one of their own get it. An `operator` may give running
+    tasks more time, and any job more than its partition allows.
     """
 
     job_id: int
     spec: JobSpec
     tasks: Ranges = ()
     by: str = ""
+    timed: bool = False
+    operator: bool = False
 
 
 class ContainerUpdated(ContainerEvent, frozen=True, gc=False):

@@ -221,7 +221,8 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     met for good. `released`: ranges of indices that a corresponding task's success has freed, once that job has ended.
     `cancelled_unix_s`: when it, or tasks of it, were cancelled last; 0 also of what earlier releases cancelled.
     Of an array: `cancelled_tasks` that were never tried, and tasks held by the owner and by operators; as ranges of
-    their places among its tasks, so that a million cost one row.
+    their places among its tasks, so that a million cost one row. `own_time_limits`: of attempts that have another one
+    than the job, each with its task's index and its number.
     """
 
     id: int
@@ -238,6 +239,11 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     owner_holds: Ranges = ()
     operator_holds: Ranges = ()
     cancelled_unix_s: float = 0.0
+    own_time_limits: tuple[tuple[int, int, float | None], ...] = ()
+
+    def time_limit_of(self, index: int, attempt: int) -> float | None:
+        own = (limit_s for *id_, limit_s in self.own_time_limits if id_ == [index, attempt])
+        return next(own, self.spec.time_limit_s)
 
     @property
     def holds(self) -> Ranges:

@@ -49,6 +49,9 @@ FREEZE = "freeze"
 GUARANTEED = "guaranteed"
 """The ability, among the limits, to have nothing that a task asked for promised to others as well."""
 
+TIME = "time"
+"""The ability, among the limits, to give a running task another time limit; earlier releases say yes, and don't."""
+
 MISSING_LIMITS = {
     **{option.needs[1]: option.lack for option in OPTIONS if option.needs and option.lack},
     "disk": "no block I/O limits for its disk",

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from scheduler import Scheduler
 from scheduler.core.records import ALLOCATIONS, TABLES, AllocationRecord, encode_allocation, read_table
 from scheduler.executor.clock_check import AGREE_S
@@ -524,9 +526,19 @@ class Host:
         elif 4 * allocation.spec.request.memory_bytes < container.allocation.spec.request.memory_bytes:
             why = "its memory is in use"
         else:
+            if allocation.spec.time_limit_s != container.allocation.spec.time_limit_s and not container.stopping:
+                self._set_time_limit(container, allocation)
             container.allocation = allocation
             self.world.checks.amended(self.name, allocation)
         self.world.kernel.after(STEP_S, self._deliver, self._life, ContainerUpdated(allocation.id, revision, why))
+
+    def _set_time_limit(self, container: Container, allocation: Allocation) -> None:
+        assert container.timer is not None
+        container.timer.cancel()
+        run_s, outcome = self.draw_run(allocation)
+        left_s = max(0.0, container.started_unix_s + run_s - self.unix())
+        container.outcome = replace(outcome, ended_unix_s=self.unix() + left_s)
+        self._run_on(container, left_s)
 
     def _stop_container(self, id_: AllocationId, grace_s: float, why: str) -> None:
         self.world.note(self.name, f"container {id_} is to stop: {why}")

@@ -47,6 +47,7 @@ from scheduler.model.events import (
     RequeueJob,
     SetAccepting,
     SetSetting,
+    UpdateJob,
 )
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.ranges import Ranges
@@ -156,7 +157,8 @@ class FakeJobs:
             if spec.kind is JobKind.SERVICE
         ]
 
-    async def update_job(self, job_id: int, spec: JobSpec, tasks: Ranges = (), *, by: str = "") -> UpdateStatus:
+    async def update_job(self, change: UpdateJob) -> UpdateStatus:
+        job_id, spec, tasks = change.job_id, change.spec, change.tasks
         await trio.lowlevel.checkpoint()
         validate(spec)
         self.amended.append((job_id, spec, tasks))

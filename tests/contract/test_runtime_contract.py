@@ -664,6 +664,23 @@ async def test_limits_change_while_it_runs_and_the_next_agent_knows_them(backend
     assert (container.running, container.spec) == (True, after)
 
 
+@pytest.mark.parametrize(("before_s", "after_s", "code"), [(None, 0.5, 143), (2.0, None, 0), (600.0, 60.5, 5)])
+async def test_another_time_limit_holds_without_the_agent_and_moves_the_warning(
+    backend: Backend, before_s: float | None, after_s: float | None, code: int
+) -> None:
+    if backend.kind == "fake":
+        pytest.skip("it has no supervisor")
+    command = backend.traps("USR2", 5) if code == 5 else backend.sleeps(60 if code else 2.5)
+    spec = backend.spec("1.1.1", command, time_limit_s=before_s, warn_signal="USR2" * (code == 5), warn_s=59.5)
+    runtime = backend.open()
+    await started(runtime, spec)
+    await runtime.update(replace(spec, time_limit_s=after_s))
+    later = backend.open()
+    (container,) = await later.recover()
+    ending = await later.wait(spec.name)
+    assert (container.spec.time_limit_s, ending.exit_code, ending.timed_out) == (after_s, code, code == 143)
+
+
 async def test_what_has_ended_or_never_was_keeps_its_limits(backend: Backend) -> None:
     runtime = backend.open()
     spec = backend.spec("1.1.1", backend.exits(0))

@@ -155,7 +155,7 @@ class FakeRuntime:
             raise UpdateError(spec.name, "it does not run (any more)")
         if spec.memory_bytes and spec.memory_bytes < container.spec.memory_bytes // 2:
             raise UpdateError(spec.name, f"{container.spec.memory_bytes // 2} bytes are in use")
-        container.spec = with_limits(container.spec, spec)
+        container.spec = replace(with_limits(container.spec, spec), labels=spec.labels)
         self.host.log.append(("update", spec.name))
 
     async def stop(self, name: str, grace_s: float) -> None:

@@ -8,12 +8,17 @@ import msgspec
 import pytest
 
 from scheduler.model.actions import UpdateContainer
-from scheduler.model.events import ContainerStarted, ContainerUpdated, UpdateJob
+from scheduler.model.errors import ForOperators, InvalidSpec, NotPossible
+from scheduler.model.events import ContainerStarted, ContainerUpdated, ResourcesMeasured, SetSetting, UpdateJob
 from scheduler.model.job import ArrayRange, JobSpec
 from scheduler.model.messages import UpdateTasks
 from scheduler.model.resources import Resources
+from scheduler.model.settings import Partition
+from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.limits import Limits
+from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import AllocationId
+from scheduler.placement.requirements import LIMITS, TIME
 from tests.scheduler.test_executor_properties import Node, spec
 from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
 
@@ -75,14 +80,95 @@ def test_how_many_run_at_once_and_who_goes_first_are_changed_whatever_runs() -> 
     assert cluster.agent("n1").job(job).spec.priority == 7
 
 
-def test_a_time_limit_is_changed_only_while_a_job_waits() -> None:
-    cluster = Cluster(run_mean_s=LONG)
-    runs = cluster.submit("n1")
-    waits = cluster.submit("n1", msgspec.structs.replace(SPEC, request=Resources(100_000, MIB)))
+class Timed(Cluster):
+    """Its job runs for ever, but for a limit of 100 s. `able`: whether its nodes' release can change that."""
+
+    def __init__(self, *, able: bool = True, **fields: object) -> None:
+        super().__init__(run_mean_s=1e9)
+        for host in self.world.hosts.values() if able else ():
+            host.labels = (*host.labels, (LIMITS, TIME))
+            host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
+        self.run(3.0)
+        self.begun_unix_s = self.world.hosts["n1"].unix()
+        self.job = self.submit("n1", msgspec.structs.replace(SPEC, time_limit_s=100.0, **fields))
+        self.run(3.0)
+
+    def order(self, limit_s: float | None, *tasks: int, operator: bool = True) -> UpdateJob:
+        spec = msgspec.structs.replace(self.agent("n1").job(self.job).spec, time_limit_s=limit_s)
+        return UpdateJob(self.job, spec, tuple((each, each) for each in tasks), timed=True, operator=operator)
+
+    def give(self, order: UpdateJob) -> None:
+        self.world.hosts["n1"].ask(order, lambda _: None)
+        self.run(1.0)
+        outcome = self.agent("n1").update_status(self.job)
+        assert (outcome.done, outcome.refusals) == (True, ())
+
+    def try_at_once(self, order: UpdateJob) -> None:
+        self.agent("n1").handle(self.world.hosts["n1"].clock(), order)
+
+    def ran_s(self) -> list[float]:
+        self.run(1000.0)
+        tasks = self.agent("n1").job(self.job).tasks
+        return [round(task.result.ended_unix_s - self.begun_unix_s, -1) for task in tasks]
+
+    def planned_ends_s(self) -> list[float]:
+        reports = (node.report for node in self.agent("n1").nodes())
+        return [(end.at_ms - report.clock_ms) / 1000 for report in reports for end in report.ends]
+
+
+def test_an_operator_gives_all_nodes_of_a_job_more_time_and_the_queue_plans_by_it() -> None:
+    cluster = Timed(gang=Gang(nodes=2))
+    cluster.give(cluster.order(700.0))
     cluster.run(3.0)
-    for job, limit_s in ((runs, SPEC.time_limit_s), (waits, 77.0)):
-        amend(cluster, "n1", job, time_limit_s=77.0)
-        assert cluster.agent("n1").job(job).spec.time_limit_s == limit_s
+    assert cluster.planned_ends_s() == [pytest.approx(700, abs=30)] * 2
+    assert cluster.ran_s() == [700, 700]
+
+
+def test_owners_shorten_the_time_of_what_runs_and_lengthen_that_of_what_waits() -> None:
+    cluster = Timed()
+    for longer_s in (101.0, None):
+        with pytest.raises(ForOperators, match="has 100 s"):
+            cluster.try_at_once(cluster.order(longer_s, operator=False))
+    cluster.give(cluster.order(50.0, operator=False))
+    assert cluster.ran_s() == [50]
+    waiting = Timed(request=Resources(100_000, MIB))
+    waiting.give(waiting.order(500.0, operator=False))
+    assert waiting.agent("n1").job(waiting.job).spec.time_limit_s == 500.0
+
+
+def test_a_time_limit_that_has_passed_ends_a_task_and_is_no_refusal() -> None:
+    cluster = Timed()
+    cluster.give(cluster.order(1.0))
+    job = cluster.agent("n1").job(cluster.job)
+    assert (job.spec.time_limit_s, job.tasks[0].result.timed_out) == (1.0, True)
+
+
+def test_an_element_keeps_a_time_of_its_own_through_other_changes_and_restarts_of_its_home() -> None:
+    cluster = Timed(array=ArrayRange(0, 1))
+    cluster.give(cluster.order(300.0, 1))
+    cluster.world.hosts["n1"].crash()
+    cluster.world.hosts["n1"].start()
+    cluster.run(15.0)
+    assert amend(cluster, "n1", cluster.job, pids_max=9).refusals == ()
+    assert [task.time_limit_s for task in cluster.agent("n1").job(cluster.job).tasks] == [msgspec.UNSET, 300.0]
+    assert cluster.ran_s() == [100, 300]
+
+
+def test_only_operators_pass_the_time_limit_of_a_partition() -> None:
+    cluster = Timed()
+    cluster.world.hosts["n1"].post(SetSetting("partition/short", Partition(time_limit_max_s=200.0), 1.0))
+    cluster.run(1.0)
+    cluster.job = cluster.submit("n1", msgspec.structs.replace(SPEC, queueing=Queueing(partition="short", hold=True)))
+    with pytest.raises(InvalidSpec, match="at most 200 s"):
+        cluster.try_at_once(cluster.order(500.0, operator=False))
+    cluster.give(cluster.order(500.0))
+    cluster.give(cluster.order(400.0, operator=False))
+
+
+def test_a_node_of_an_earlier_release_is_not_told_of_another_time_limit() -> None:
+    cluster = Timed(able=False)
+    with pytest.raises(NotPossible, match=r"runs on n\d, whose release can't change the time limit"):
+        cluster.try_at_once(cluster.order(700.0))
 
 
 def test_what_does_not_fit_is_refused_by_its_dimension_and_nothing_changes() -> None:

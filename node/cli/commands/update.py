@@ -25,7 +25,8 @@ def update(job: JobTasks, **options: Any) -> Any:
     """Change limits of a live job without disturbing it: of all its tasks and of those to come, or of some that run.
 
     Restarts and health checks are changed, too; a check takes the place of the former one, with all its figures.
-    A job that waits may get another time, partition, other dependencies or nodes.
+    A job that waits may get another time, partition, other dependencies or nodes. A time limit counts from a task's
+    start; while it runs, only operators may give it more.
 
     Each node decides whether it has the room. When one refuses, it is named with the reason, and nothing changes.
 

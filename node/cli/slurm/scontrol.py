@@ -11,7 +11,8 @@ from node.cli.slurm.agent import Agent, target
 from node.cli.slurm.scontrol_show import show
 from node.errors import ApiProblem, InvalidValue
 from node.slurm import job_changes
-from node.slurm.choice import by_jobs
+from node.slurm.choice import by_jobs, is_meant
+from node.slurm.jobs import lines
 from node.slurm.option_parser import OptionError, table_of
 from node.slurm.syntax import expand_hosts, format_ranges, parse_job, parse_time
 from scheduler.model.ranges import Ranges, has
@@ -119,11 +120,12 @@ def _wait(words: Sequence[str]) -> int:
 
 
 def _update(words: Sequence[str]) -> int:
-    """`Name=value` or `Name value`; names from their third letter on."""
+    """`Name=value`, `Name value`, or `Name+=value` for `Name=+value`; names from their third letter on."""
     given, rest = dict[str, str](), list(words)
     while rest:
         name, equals, value = rest.pop(0).partition("=")
-        given[name.lower()] = value if equals or not rest else rest.pop(0)
+        bare = name.rstrip("+-")
+        given[bare.lower()] = name[len(bare) :] + (value if equals or not rest else rest.pop(0))
     for entity, update in ENTITIES.items():
         if named := next((name for name in given if len(name) > 2 and entity.startswith(name)), ""):
             try:
@@ -165,12 +167,13 @@ def _update_job(agent: Agent, job: str, fields: Mapping[str, str]) -> int:
     if not listed:
         print(f"{INVALID_JOB} for job {job}", file=sys.stderr)
         return 1
+    (named,) = by_jobs(listed, [parse_job(job)])
+    meant = [line for line in lines(listed[0]) if is_meant(line, *named)]
+    asked, start_unix_s = (meant[0].asked, meant[0].start_unix_s) if len(meant) == 1 else (listed[0]["asked"], 0.0)
     try:
         nodes_max = len(agent.get("/v1/nodes")) if "NumNodes" in fields else 0
-        agent.ask("PATCH", _path(job), job_changes.change_body(fields, listed[0]["asked"], nodes_max))
+        agent.ask("PATCH", _path(job), job_changes.change_body(fields, asked, nodes_max, start_unix_s))
     except ApiProblem as problem:
-        if problem.status == 403:
-            raise
         why, sentence = str(problem), job_changes.refusal(problem, listed[0]["state"])
     except InvalidValue as error:
         why, sentence = str(error), job_changes.not_understood(error)

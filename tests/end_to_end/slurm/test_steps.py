@@ -187,6 +187,16 @@ def test_who_is_out_of_time_can_bring_results_home_and_is_told_why(ana: User) ->
         assert re.search(notice, (ana.home / noted).read_text())
 
 
+def test_an_operator_gives_a_running_job_more_time_on_all_its_nodes(ana: User) -> None:
+    job = ana.shell("sbatch --parsable -N 2 --mem=50M -t 0:06 -o more --wrap 'srun sleep 7; echo done'").out.strip()
+    eventually("it runs", (ana.home / "more").exists)
+    update = ("lab", "exec", "n2", "--", f"{ana.commands}/scontrol", "update", f"JobId={job}", "TimeLimit=+30")
+    eventually("both nodes have begun", lambda: ana.fofoca(*update).code == 0)
+    assert ana.shell(f"squeue -h -j {job} -o %l").out == "30:06\n"
+    assert "only operators may give a running job more time" in ana("update", job, "--time", "1h").err
+    assert (ana("wait", job).code, (ana.home / "more").read_text()) == (0, "done\n")
+
+
 def test_an_element_of_an_array_goes_by_an_id_of_its_own(ana: User) -> None:
     """As a double, which is what most readers of JSON keep of a number."""
     job = ana.shell("sbatch --parsable --mem=50M -o o%j --array=0-2 --wrap 'echo $SLURM_JOB_ID; sleep 60'").out.strip()
