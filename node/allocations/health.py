@@ -20,9 +20,11 @@ from scheduler.executor.task_health import TaskHealth
 from scheduler.model.condition import HealthState
 from scheduler.model.spec.health import Health
 from scheduler.model.task import AllocationId
+from scheduler.services.instances import STEADY_S
 
 CHECKS_AT_ONCE_MAX = 8
 FROZEN_LOOK_S = 1.0
+COMMAND_LOOK_S = 0.1
 LOOPBACK = "127.0.0.1"
 """Where containers are that share the network of their host."""
 
@@ -60,6 +62,14 @@ class HealthChecker:
                 continue
             if task.on_result(began_s, trio.current_time(), failure):
                 self._tell(id, task)
+
+    async def watch_start(self, id: AllocationId) -> None:
+        """Have an instance without a check be starting until its command has been seen to last for a moment."""
+        seen: set[int] = set()
+        while not seen & (there := self._runtime.command_processes(str(id))):
+            seen = there
+            await trio.sleep(STEADY_S if there else COMMAND_LOOK_S)
+        self._conditions.set(id, health=HealthState.NONE)
 
     def _tell(self, id: AllocationId, task: TaskHealth) -> None:
         if task.state is HealthState.UNHEALTHY:

@@ -318,7 +318,7 @@ class AllocationRunner:
         network = self._services.network
         reach = network.endpoint_of(str(id)) if network is not None else NO_ENDPOINT
         where = msgspec.structs.replace(reach, host=self._services.address)
-        self._begin_checks(live)
+        self._begin_checks(live, new=container is None)
         self._post(ContainerStarted(id, started_unix_s, where))
         if live.stop_grace_s is not None:
             await self._stop(str(id), live.stop_grace_s)
@@ -326,7 +326,7 @@ class AllocationRunner:
             self.conditions.set(id, frozen=self._services.runtime.is_frozen(str(id)))
         return await self._services.runtime.wait(str(id))
 
-    def _begin_checks(self, live: _Live) -> None:
+    def _begin_checks(self, live: _Live, *, new: bool = False) -> None:
         """That its image has a check is told at once: nobody else knows, and would take the task for well."""
         id, spec = live.allocation.id, live.allocation.spec
         images = self._images.get(str(id)) if takes_images_check(spec) else None
@@ -335,8 +335,11 @@ class AllocationRunner:
             self.conditions.set(id, health=HealthState.STARTING, of_image=True)
         if (asked := check_of(spec, of_image)) is not None:
             self._nursery.start_soon(self._watch_health, live, asked)
+        elif new and spec.service is not None:
+            self.conditions.set(id, health=HealthState.STARTING)
+            self._nursery.start_soon(self._watch_health, live, None)
 
-    async def _watch_health(self, live: _Live, asked: Health) -> None:
+    async def _watch_health(self, live: _Live, asked: Health | None) -> None:
         """While it runs. One that is not checked any more by an error of ours is left as it is."""
         id, network = live.allocation.id, self._services.network
         if live.stop_grace_s is not None:
@@ -344,7 +347,10 @@ class AllocationRunner:
         addresses = network.endpoint_of(str(id)).addresses if network is not None else (LOOPBACK,)
         try:
             with live.watching:
-                await self._health.watch(id, asked, addresses[0] if addresses else LOOPBACK)
+                if asked is None:
+                    await self._health.watch_start(id)
+                else:
+                    await self._health.watch(id, asked, addresses[0] if addresses else LOOPBACK)
         except Exception as bug:
             log.exception("the health of a container is not checked any more", allocation=str(id), why=str(bug))
 

@@ -477,6 +477,13 @@ class Runtime(ABC):
         """The number on the host of a container's process 1; None where it runs no more, or has none of its own."""
         return None
 
+    def command_processes(self, name: str) -> set[int]:
+        """Processes that are there only once its command is executed, and until it ends. A start is told earlier, and
+        an end later: on a busy host by seconds."""
+        directory = self._known(name)
+        pid = directory.supervisor_pid() if directory.exit() is None and directory.is_locked() else None
+        return set() if pid is None else {pid}
+
     def steps_path(self, name: str) -> Path | None:
         """The list of what `srun` started in a container (steps.py); None where it started nothing."""
         return None

@@ -116,7 +116,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A container of a service as its node tells of it. `open`: tasks of other users may reach it, too.
 
     `checked`: it is ready by a check of its health, and not just because it runs. `reported`: how it is by a check
-    that ends nothing.
+    that ends nothing; without any check STARTING, until its node has seen its command last for a moment.
     """
 
     id: AllocationId
@@ -130,6 +130,11 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     why: str = ""
     checked: bool = False
     reported: HealthState = HealthState.NONE
+
+    @property
+    def is_well(self) -> bool:
+        """Whether it takes requests, and its node has no doubt of it."""
+        return self.state is InstanceState.READY and self.reported is not HealthState.STARTING
 
 
 class InstanceView(msgspec.Struct, frozen=True, gc=False):

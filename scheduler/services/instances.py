@@ -110,6 +110,6 @@ class InstanceTable(Part):
             for node, each in ready
             if self._view.membership(node) is not Membership.LEFT and not self.out_of_reach(node, each, version)
         ]
-        steady = [each for each in best if each[1].id not in self._fresh]
+        steady = [each for each in best if each[1].is_well and each[1].id not in self._fresh]
         leaving = [each for each in instances if each[1].state is InstanceState.LEAVING]
         return steady or best or ready or leaving or [each for each in instances if each[1].reported]

@@ -1,7 +1,8 @@
 """Lists a service's instances for its controller: its own jobs, and containers whose homes are other nodes.
 
 Readiness is what nodes tell of their containers, the same that names and published ports go by. An instance without a
-health check counts once it has run for a moment.
+health check counts once it has run for a moment. Its node has to say so, for a busy one tells late of an end; those of
+earlier releases don't, so the moment is waited for here, too.
 """
 
 from __future__ import annotations
@@ -62,10 +63,16 @@ class ServiceObserver(Part):
         jobs = {job.id: job for job in own}
         views = [self._seen_by_users(job, told, now) for job in jobs.values()]
         for node, each in self._others(told, jobs, service):
-            ready = each.state is InstanceState.READY
             views.append(
                 InstanceView(
-                    each.id.job, each.id.index, node, State.RUNNING, each.version, ready, each.addresses, each.why
+                    each.id.job,
+                    each.id.index,
+                    node,
+                    State.RUNNING,
+                    each.version,
+                    each.is_well,
+                    each.addresses,
+                    each.why,
                 )
             )
         unwell = _unhealthy(told)
@@ -84,7 +91,7 @@ class ServiceObserver(Part):
         for _, each in told:
             if each.state is InstanceState.READY:
                 since_s = self._ready_s.setdefault(each.id, now)
-                if each.checked or now - since_s >= STEADY_S:
+                if each.is_well and (each.checked or now - since_s >= STEADY_S):
                     ready.add(each.id.job)
             else:
                 self._ready_s.pop(each.id, None)
@@ -135,7 +142,7 @@ class ServiceObserver(Part):
 
     def _seen_by_users(self, job: Job, told: Iterable[tuple[str, Instance]], now: float) -> InstanceView:
         assert job.spec.service is not None
-        mine = {each.id.job for _, each in told if each.state is InstanceState.READY}
+        mine = {each.id.job for _, each in told if each.is_well}
         seen, task = self._of_job(job, mine, now), job.task(0)
         reach = job.reach.get(0)
         addresses = reach.addresses if reach is not None else ()

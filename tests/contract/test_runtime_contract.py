@@ -681,6 +681,18 @@ async def test_another_time_limit_holds_without_the_agent_and_moves_the_warning(
     assert (container.spec.time_limit_s, ending.exit_code, ending.timed_out) == (after_s, code, code == 143)
 
 
+async def test_of_all_that_is_inside_the_command_alone_shows_that_it_runs(backend: Backend) -> None:
+    runtime = backend.open()
+    await started(runtime, backend.spec("1.1.1", ("sleep", "60")))
+    with trio.fail_after(30):
+        while not runtime.command_processes("1.1.1"):
+            await trio.sleep(0.01)
+    assert len(runtime.command_processes("1.1.1")) == 1
+    await runtime.kill("1.1.1")
+    await runtime.wait("1.1.1")
+    assert not runtime.command_processes("1.1.1")
+
+
 async def test_what_has_ended_or_never_was_keeps_its_limits(backend: Backend) -> None:
     runtime = backend.open()
     spec = backend.spec("1.1.1", backend.exits(0))

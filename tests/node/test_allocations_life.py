@@ -21,12 +21,13 @@ from node.network.bridges import NothingFree
 from node.runtime.errors import ContainerError
 from node.runtime.protocol import LogChunk
 from node.runtime.spec import ContainerSpec
-from scheduler.model.condition import NO_CONDITION, Condition
+from scheduler.model.condition import NO_CONDITION, Condition, HealthState
 from scheduler.model.events import ContainerEnded
 from scheduler.model.job import OnLost
 from scheduler.model.resources import Resources
 from scheduler.model.spec.limits import Limits
 from scheduler.model.spec.networking import Networking, Publish
+from scheduler.model.spec.service import ServiceMember
 from scheduler.model.task import Allocation, AllocationId
 from tests.node.conftest import MINE, Disk
 from tests.runtime.fake_runtime import FakeHost, FakeRuntime
@@ -126,6 +127,19 @@ async def test_a_container_that_can_not_start_is_to_blame_only_where_its_hosts_n
     await trio.sleep(20)
     result = disk.ended().result
     assert (result.unfit, "cannot run missing" in result.error) == (not there, there)
+
+
+@pytest.mark.parametrize(
+    ("argv", "lasts"), [(("late", "9"), False), (("sleep", "1.5"), False), (("sleep", "9"), True)], ids=str
+)
+async def test_an_instance_without_a_check_is_starting_until_its_command_is_seen_to_last(
+    argv: tuple[str, ...], lasts: bool, disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
+) -> None:
+    allocation = disk.allocation(*argv)
+    spec = msgspec.structs.replace(allocation.spec, service=ServiceMember("web", 1, 1))
+    disk.agent(nursery).start(msgspec.structs.replace(allocation, spec=spec))
+    await trio.sleep(20)
+    assert disk.told == [Condition(health=HealthState.STARTING), *[NO_CONDITION] * lasts]
 
 
 class Slowly(ImageExchange):

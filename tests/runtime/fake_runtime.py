@@ -121,6 +121,8 @@ class FakeRuntime:
             container.plan(now_s, Exit(exit_code=int(rest[0])))
         elif word == "sleep":
             container.plan(now_s + float(rest[0]), Exit(exit_code=int(rest[1]) if len(rest) > 1 else 0))
+        elif word == "late":
+            container.plan(now_s + float(rest[0]), Exit(exit_code=127))
         elif word == "write":
             container.output = " ".join(rest).encode() + b"\n"
             container.plan(now_s, Exit(exit_code=0))
@@ -183,6 +185,11 @@ class FakeRuntime:
     def is_frozen(self, name: str) -> bool:
         container = self.host.containers.get(name)
         return container is not None and container.frozen and self._settled(container) is None
+
+    def command_processes(self, name: str) -> set[int]:
+        """`late S`: a command that is not there, on a host that takes so long to find that out."""
+        container = self._known(name)
+        return {1} if self._settled(container) is None and container.spec.argv[0] != "late" else set()
 
     def entrance(self, name: str, *, tty: bool = False) -> Entrance:
         """There is no inside: what follows runs on this host."""

@@ -164,6 +164,33 @@ def test_while_others_serve_one_without_a_check_gets_requests_only_after_a_momen
         assert min(youngest_s) >= STEADY_S - STEP_S
 
 
+def crash_slowly(cluster: Served, seconds: float) -> set[ServiceState]:
+    """Have nodes tell of starts whose commands they never see, and of their ends after 6 s; return the states seen."""
+    states = set()
+    for _ in range(round(seconds / STEP_S)):
+        for host in cluster.world.hosts.values():
+            for id_, container in list(host.containers.items()):
+                if container.result is None:
+                    host.post(ContainerCondition(id_, Condition(health=HealthState.STARTING)))
+                if container.result is None and container.running and host.unix() > container.started_unix_s + 6.0:
+                    host._end_container(id_, Result(exit_code=127, error="the image has no command web"))
+        cluster.run(STEP_S)
+        states |= {cluster.show(name).state for name in cluster.world.hosts}
+    return states
+
+
+def test_a_crash_loop_never_looks_healthy_however_late_its_node_tells_of_the_ends():
+    cluster = Served()
+    unchecked = cluster.order(replace(version(1), life=Life()))
+    cluster.ask(unchecked)
+    assert ServiceState.HEALTHY not in crash_slowly(cluster, 30.0)
+    assert "the image has no command web" in cluster.show().service.why
+    cluster.ask(unchecked)
+    cluster.until(lambda: cluster.healthy(2))
+    end_all(cluster, 1)
+    assert crash_slowly(cluster, 30.0) == {ServiceState.DEGRADED}
+
+
 def test_an_instance_that_may_end_is_not_started_again_when_it_has_done_its_work():
     cluster = Served()
     spec = replace(version(1), life=Life(), placement=Placement(labels=(endings.LABEL,)))

@@ -218,6 +218,11 @@ class LxcRuntime(Runtime):
     def first_process(self, name: str) -> int | None:
         return first_process(self._cgroups.payload_processes(self._kept.container_of(name)))
 
+    def command_processes(self, name: str) -> set[int]:
+        if self._kept.keeper_of(name):  # which is there before and after it
+            return super().command_processes(name)
+        return set(filter(_is_command, self._cgroups.payload_processes(name)))
+
     def _set_up(self, spec: ContainerSpec, directory: ContainerDirectory) -> None:
         if spec.within:
             for name, content in guest_files(spec).items():
@@ -498,3 +503,11 @@ def _is_native(spec: ContainerSpec) -> bool:
     """Whether it is kept from the calls of 32-bit programs: a filter of the operator's says itself what is allowed, and
     a user of the host has them there, too."""
     return spec.privileges.seccomp is None and spec.session is None
+
+
+def _is_command(pid: int) -> bool:
+    """Whether a process inside is more than LXC's, which sets up and is the init."""
+    try:
+        return Path(f"/proc/{pid}/comm").read_bytes() != b"lxc-execute\n"
+    except OSError:  # it has ended
+        return False
