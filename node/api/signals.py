@@ -23,11 +23,12 @@ from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.errors import NotPossible
 from scheduler.model.job import JobSpec, State
 from scheduler.model.ranges import has
+from scheduler.model.spec import life
 from scheduler.model.task import AllocationId
 from scheduler.views import TaskView
 
 METHOD = "container.signal"
-SIGNALS = ("TERM", "INT", "QUIT", "HUP", "ABRT", "USR1", "USR2", "ALRM", "WINCH", "KILL", "STOP", "CONT", "TSTP")
+SIGNALS = (*life.SIGNALS, "KILL", "STOP", "TSTP")
 
 
 class SignalBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

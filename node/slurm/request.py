@@ -60,6 +60,8 @@ def job_body(
     `options`: by their long names, as `Table.parse` gives them. `others`: those of further components of the job.
     """
     _check_in_order(options)
+    if "mem-per-cpu" in options and not parse_memory(options["mem-per-cpu"]):  # as there, all that a node has
+        options = {"mem": "0", **options}
     body: dict[str, Any] = {
         "name": job_name(options.get("job-name", submission.name)),
         "image": options.get("image", "host"),
@@ -67,7 +69,7 @@ def job_body(
         "script": _script(options, submission),
         "array": options["array"].removesuffix("%0") if "array" in options else None,  # 0: as many as there are
         "queueing": _queueing(options),
-        "life": parse_warning(options["signal"].removeprefix("R:")) if "signal" in options else None,
+        "life": _warning(options["signal"]) if "signal" in options else None,
         "network": options["network"] if options.get("network") in NETWORKS else "auto",
         "on_lost": "fail" if options.get("requeue") == "no" else None,
         "stop_grace_s": KILL_WAIT_S,
@@ -204,6 +206,12 @@ def _script(options: Mapping[str, str], submission: Submission) -> dict[str, Any
     return {name: value for name, value in script.items() if value}
 
 
+def _warning(text: str) -> dict[str, Any]:
+    """One that is to come no time before the end comes a second before it."""
+    warning = parse_warning(text.removeprefix("R:"))
+    return warning and {**warning, "warn_s": warning["warn_s"] or 1.0}
+
+
 def _notify(options: Mapping[str, str]) -> dict[str, Any] | None:
     """Nobody is told unless --mail-type says of what, as there."""
     if on := parse_occasions(options.get("mail-type", "NONE")):
@@ -221,9 +229,9 @@ def _constraints(options: Mapping[str, str], *, several_nodes: bool) -> list[str
         sharing = "nodes can't be made to share one of several features: name one, or allow a mix by a|b"
         raise InvalidValue("constraint", asked, sharing)
     constraints = [asked.replace("[", "(").replace("]", ")")] if asked else []
-    if "exclude" in options:
+    if options.get("exclude"):
         constraints.append(f"node not in ({', '.join(expand_hosts(options['exclude'], 'exclude'))})")
-    if "nodelist" in options:
+    if options.get("nodelist"):
         constraints.append(f"node in ({', '.join(expand_hosts(options['nodelist']))})")
     return constraints
 

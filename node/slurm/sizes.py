@@ -52,6 +52,7 @@ def sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
         **_memory(options, cpus, gpus[GPU]),
     }
     if fields["memory_bytes"] < LIMIT_BYTES_MIN:
+        fields["memory_bytes"] = max(fields["memory_bytes"], 1 << 20)  # Slurm counts whole megabytes
         fields["limit"] = {"memory_bytes": LIMIT_BYTES_MIN}
     return fields, tasks
 

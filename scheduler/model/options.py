@@ -282,7 +282,7 @@ SECURITY = (
            "It reads as empty; 32 at most.", needs=("security", "masks")),
 )  # fmt: skip
 
-SIGNALS = "One of `TERM`, `INT`, `QUIT`, `HUP`, `ABRT`, `USR1`, `USR2`, `ALRM`, `WINCH`."
+SIGNALS = "One of `TERM`, `INT`, `QUIT`, `HUP`, `ABRT`, `USR1`, `USR2`, `ALRM`, `WINCH`, `URG`, `XCPU`, `CONT`."
 LIFE = (
     Option("restart", "life.restart", choice("always", "on-failure", "never"), "When a service is started again.",
            "After its process ended. One that never ran, or whose node was lost, is started again in any case.",

@@ -681,6 +681,27 @@ async def test_another_time_limit_holds_without_the_agent_and_moves_the_warning(
     assert (container.spec.time_limit_s, ending.exit_code, ending.timed_out) == (after_s, code, code == 143)
 
 
+async def test_a_time_limit_that_its_supervisor_does_not_take_is_taken_back(
+    backend: Backend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As with one of an earlier release."""
+    if backend.kind == "fake":
+        pytest.skip("it has no supervisor")
+    monkeypatch.setattr("node.runtime.runtime.ORDER_TIMEOUT_S", 0.1)
+    runtime, spec = backend.open(), backend.spec("1.1.1", backend.sleeps(1), time_limit_s=600.0)
+    await runtime.prepare(spec)
+    supervisor = await runtime.start(spec)
+    os.kill(supervisor, signal.SIGSTOP)
+    try:
+        with pytest.raises(UpdateError, match="keeps its time limit"):
+            await runtime.update(replace(spec, time_limit_s=0.01))
+        assert [each.spec for each in await backend.open().recover()] == [spec]
+    finally:
+        os.kill(supervisor, signal.SIGCONT)
+    ending = await runtime.wait(spec.name)
+    assert (ending.exit_code, ending.timed_out) == (0, False)
+
+
 async def test_of_all_that_is_inside_the_command_alone_shows_that_it_runs(backend: Backend) -> None:
     runtime = backend.open()
     await started(runtime, backend.spec("1.1.1", ("sleep", "60")))

@@ -75,7 +75,7 @@ async def cluster(folder: Path, *names: str) -> AsyncIterator[dict[str, Node]]:
             peers, others = wire.join(name), lambda name=name: [each for each in nodes if each != name]
             store = await ImageStore.open(folder / name / "images")
             allowed = AllowedRegistries(folder / name / "registries", SecretBox(RING, PURPOSE))
-            client = RegistryClient(allowed)
+            client = RegistryClient(allowed, name)
             images = ImageExchange(store, ImageNames(folder / name / "names"), peers, others, client=client)
             nodes[name] = Node(images, SharedRegistries(allowed, client, peers, others))
             assert images.pulls is not None
@@ -403,7 +403,7 @@ async def test_a_registry_that_is_silent_holds_nobody_up(
             for _ in range(40):
                 await node.pull(name)
             assert trio.current_time() - begin < 40 * 0.5 / 2, "one of them waits, and not each"
-            with pytest.raises(RegistryUnavailable, match="no answer"):
+            with pytest.raises(RegistryUnavailable, match=r"no answer .* \(asked by n1\)"):
                 await node.images.digest_of(f"{front.host}/team/other")
     finally:
         let_go.set()

@@ -146,6 +146,13 @@ async def test_a_script_runs_as_its_user_where_it_was_submitted() -> None:
     assert (dict(made.env)["TMPDIR"], dict(made.env)["HOSTNAME"]) == ("/tmp", dict(made.env)["SLURMD_NODENAME"])
 
 
+async def test_a_script_has_its_times_and_below_its_own_variables_those_for_all_jobs() -> None:
+    for_all = HostSection(environment=("MODULEPATH=/sw", "SLURM_MPI_TYPE=pmix"))
+    env = dict((await granted(allocation(time_limit_s=600.0, env=(("MODULEPATH", "/own"),)), for_all)).env)
+    assert (env["MODULEPATH"], env["SLURM_MPI_TYPE"]) == ("/own", "pmix")
+    assert int(env["SLURM_JOB_END_TIME"]) - int(env["SLURM_JOB_START_TIME"]) == 600
+
+
 async def test_the_network_is_the_nodes_own_where_its_operator_says_so() -> None:
     with pytest.raises(NotAllowed, match=r"host\.network"):
         await granted(allocation(network="host"))

@@ -289,6 +289,14 @@ def test_a_submission_is_refused_for_whom_it_would_never_tell(
         told_by.check(home.job, of_host)
 
 
+def test_a_mail_that_no_program_would_send_is_told_of(tmp_path: Path):
+    home, program = Home(Notify(mail="ana@example.org")), tmp_path / "sendmail"
+    told_by = notifier(tmp_path, home, NotifySection(sendmail=str(program)))
+    assert told_by.warning(home.job) == f"nobody is sent a mail: this node has no {program} (notify.sendmail)"
+    program.touch()
+    assert not told_by.warning(home.job)
+
+
 def test_a_network_that_is_none_is_refused():
     with pytest.raises(InvalidConfig, match=r"notify\.url_networks"):
         NotifySection(url_networks=("example.org",))

@@ -24,7 +24,8 @@ USAGE = [{"account": "open", "user": "ana", "charged_ms": 60_000}, {"account": "
 @pytest.fixture(autouse=True)
 def told(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, Any]]:
     requests: list[tuple[str, str, Any]] = []
-    answers = {"/v1/settings": SETTINGS, "/v1/usage": USAGE, "/v1/jobs": [{"asked": {}, "listed": []}]}
+    job = {"id": 1001, "state": "pending", "asked": {}, "listed": []}
+    answers = {"/v1/settings": SETTINGS, "/v1/usage": USAGE, "/v1/jobs": [job]}
     monkeypatch.setattr(Agent, "get", lambda self, path, **query: answers[path])
     monkeypatch.setattr(Agent, "ask", lambda self, method, path, body=None: requests.append((method, path, body)))
     monkeypatch.setattr(sshare, "own_name", lambda: "eva")

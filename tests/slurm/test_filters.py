@@ -39,6 +39,11 @@ def test_squeue_shows_what_is_asked_for(words: str, matches: bool, capsys: pytes
     assert capsys.readouterr().out == "7\n" * matches
 
 
+def test_squeue_tells_states_alone_where_that_is_all_that_is_wanted(capsys: pytest.CaptureFixture[str]) -> None:
+    assert squeue.main(["-h", "--only-job-state", "-j", "7"]) == 0
+    assert capsys.readouterr().out.split() == ["7", "RUNNING"]
+
+
 @pytest.mark.parametrize(
     ("words", "matches"),
     [

@@ -8,6 +8,7 @@ import sys
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -126,6 +127,17 @@ def test_every_node_runs_what_any_other_takes_and_any_tells_of_it(lab: MixedLab,
         (task,) = lab.ask(third, lab.ana).get(f"/v1/jobs/{job}", wait_s=60).json()["tasks"]
         assert (task["state"], task["node"], task["attempt"]) == ("succeeded", where, 1), task
         assert lab.ask(third, lab.ana).get(f"/v1/jobs/{job}/logs").body.decode() == f"{home} {where}\n"
+
+
+def test_a_running_job_gets_more_time_or_is_told_that_its_node_can_not_give_it(lab: MixedLab, work: Workload) -> None:
+    job = lab.submit("n1", argv=["sleep", "1000"], constraints=["node=n2"], time_limit_s=600)
+    try:
+        eventually("it runs", lambda: lab.job("n1", job)["state"] == "running")
+        refused = pytest.raises(ApiProblem, match="runs on n2, whose release can't change the time limit")
+        with nullcontext() if "n2" in lab.present else refused:
+            lab.ask("n1").patch(f"/v1/jobs/{job}", {"time_limit_s": 900})
+    finally:
+        lab.ask("n1").delete(f"/v1/jobs/{job}")
 
 
 def test_any_node_explains_hides_and_cancels_any_others_job(lab: MixedLab, work: Workload) -> None:

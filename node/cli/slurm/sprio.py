@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from node.cli.slurm.agent import Agent
 from node.slurm.columns import Column, by_letters, in_order, table
 from node.slurm.jobs import Line, lines
-from node.slurm.option_parser import OptionError, table_of
+from node.slurm.option_parser import table_of
 from node.slurm.syntax import parse_job
 
 OPTIONS = table_of(
@@ -69,8 +69,6 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     query: dict[str, object] = {"ids": ",".join(map(str, wanted))} if wanted else {}
     jobs = Agent().jobs(tasks="live", state="pending,running", **query)
-    if wanted and not jobs:
-        raise OptionError("Unable to find jobs matching user/id(s) specified")
     waiting = [
         line
         for job in jobs
@@ -80,6 +78,9 @@ def main(arguments: Sequence[str]) -> int:
         and ("user" not in parsed or line.job["owner"] in parsed.each("user"))
         and ("partition" not in parsed or line.partition in parsed.each("partition"))
     ]
+    if wanted and not waiting:  # as there, no error
+        print("Unable to find jobs matching user/id(s) specified")
+        return 0
     if "sort" in parsed:
         waiting = in_order(waiting, parsed.get("sort"), COLUMNS, {"Y": _age_s, "A": _age_s})
     for text in table(fields, waiting, header="noheader" not in parsed):

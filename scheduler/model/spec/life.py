@@ -11,7 +11,7 @@ from scheduler.model.spec.part import Part, require
 
 BACKOFF_MAX_S = 86_400.0
 WARN_MAX_S = 604_800.0
-SIGNALS = ("TERM", "INT", "QUIT", "HUP", "ABRT", "USR1", "USR2", "ALRM", "WINCH")
+SIGNALS = ("TERM", "INT", "QUIT", "HUP", "ABRT", "USR1", "USR2", "ALRM", "WINCH", "URG", "XCPU", "CONT")
 """What a task may be told by; KILL is what follows in any case."""
 
 

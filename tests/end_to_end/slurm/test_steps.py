@@ -197,6 +197,25 @@ def test_an_operator_gives_a_running_job_more_time_on_all_its_nodes(ana: User) -
     assert (ana("wait", job).code, (ana.home / "more").read_text()) == (0, "done\n")
 
 
+def test_a_node_that_drains_is_listed_with_its_reason(ana: User) -> None:
+    def operator(*words: str) -> None:
+        ana.fofoca.ok("lab", "exec", "n1", "--", f"{ana.commands}/scontrol", "update", "node=n3", *words)
+
+    def is_listed(state: str) -> bool:
+        return ana.shell("sinfo -h -t drain -o '%N %T'; sinfo -hR -o '%N %E'").out == f"n3 {state}\nn3 bad disk\n"
+
+    job = ana.shell("sbatch --parsable -w n3 --mem=50M -o drains --wrap 'sleep 60'").out.strip()
+    eventually("it runs", (ana.home / "drains").exists)
+    try:
+        operator("state=drain", "reason=bad disk")
+        eventually("it still drains", lambda: is_listed("draining"))
+        ana.shell(f"scancel {job}")
+        eventually("it is empty", lambda: is_listed("drained"))
+    finally:
+        operator("state=resume")
+    eventually("it is open again", lambda: not ana.shell("sinfo -hR").out)
+
+
 def test_an_element_of_an_array_goes_by_an_id_of_its_own(ana: User) -> None:
     """As a double, which is what most readers of JSON keep of a number."""
     job = ana.shell("sbatch --parsable --mem=50M -o o%j --array=0-2 --wrap 'echo $SLURM_JOB_ID; sleep 60'").out.strip()
@@ -319,6 +338,8 @@ each() {{  # UCX over TCP, which MPICH uses, may hang in MPI_Finalize, also on o
 each {launcher} ./program | cut -c-4
 each srun --mpi={served} -l ./program
 each srun -n2 -N1 ./program | cut -c-4
+SLURM_MPI_TYPE={served} each srun -n2 -N1 env ./program | cut -c-4  # as a program that only loads its library
 """,
         )
-        assert out.splitlines() == ["0: 3", "1: 3", "2: 3", "0: 0: 3 0/3", "1: 1: 3 1/3", "2: 2: 3 2/3", "0: 1", "1: 1"]
+        on_three = ["0: 3", "1: 3", "2: 3", "0: 0: 3 0/3", "1: 1: 3 1/3", "2: 2: 3 2/3"]
+        assert out.splitlines() == [*on_three, *["0: 1", "1: 1"] * 2]

@@ -54,7 +54,7 @@ show "active jobs", own.reject { |info| info.status.completed? }.map { |info| in
 
 show "cluster", pairs(SLURM.cluster_info.to_h.select { |name, _| name.start_with?("total") })
 SLURM.queues.each { |queue| show "queue", pairs(queue.to_h.slice(:name, :allow_accounts, :deny_accounts, :allow_qos)) }
-SLURM.nodes.each { |node| show "node", pairs(node.to_h) }
+SLURM.nodes.sort_by(&:name).each { |node| show "node", pairs(node.to_h) }
 SLURM.accounts.each { |account| show "account", pairs(account.to_h) }
 
 [dependent, array, job, "999001"].each { |each| SLURM.delete(each) }
