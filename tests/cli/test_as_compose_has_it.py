@@ -35,7 +35,8 @@ def test_a_compose_file_means_the_same(
     write_part(PARTS[title][1], tmp_path)
     for name in ("a", "base", "db", "debug", "off", "other", "web", "worker"):
         agent.prepare("PUT", f"/v1/services/{name}", {**service(), "name": name})
-    answer = fofoca("service", "deploy", "--file", str(tmp_path / "compose.yaml"))
+    monkeypatch.chdir(tmp_path)
+    answer = fofoca("service", "deploy", "--file", str(tmp_path / "compose.yaml"), *PARTS[title][0].split())
     posted = {body["name"]: of_request(body) for method, _, body in agent.asked if method == "PUT"}
     said = ANSWERS[title]
     before = {name: each.get("after", ()) for name, each in said.items()} if said != REFUSED else {}

@@ -31,10 +31,10 @@ def write_part(text: str, folder: Path) -> None:
         (folder / name).write_text(content.rstrip("\n") + "\n")
 
 
-def of_compose(folder: Path) -> Table | str:
+def of_compose(folder: Path, options: str) -> Table | str:
     """Ask the real one, with no variables of this shell but these."""
     environment = {"PATH": os.environ["PATH"], "HOME": "/root"}
-    asked = ["docker-compose", "--file", "compose.yaml", "config", "--format", "json"]
+    asked = ["docker-compose", "--file", "compose.yaml", *options.split(), "config", "--format", "json"]
     said = subprocess.run(asked, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     if said.returncode:
         return REFUSED
@@ -139,10 +139,10 @@ def _clean(told: Table) -> Table:
 def ask_compose(folder: Path) -> None:
     """Ask the real one what it understands of each file, and keep that."""
     understood = {}
-    for number, (title, (_, text)) in enumerate(read_parts(FILES).items()):
+    for number, (title, (options, text)) in enumerate(read_parts(FILES).items()):
         there = folder / f"{number}"
         there.mkdir(parents=True)
         write_part(text, there)
-        understood[title] = of_compose(there)
+        understood[title] = of_compose(there, options)
     version = subprocess.check_output(["docker-compose", "version", "--short"], text=True).strip()
     keep(UNDERSTOOD, f"Docker Compose {version}", understood)

@@ -120,11 +120,11 @@ class FileOption(click.Option):
         return super().handle_parse_result(ctx, opts, args)
 
 
-def _take_file(context: click.Context, _: click.Parameter, path: str | None) -> None:
-    if path is not None and not context.resilient_parsing:
+def _take_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...]) -> None:
+    if paths and not context.resilient_parsing:
         copies = context.meta[COPIES]
         from_file = read_service_file(
-            path, context.meta[NAME], context.meta[PROJECT], context.command, copies_folders=copies
+            paths, context.meta[NAME], context.meta[PROJECT], context.command, copies_folders=copies
         )
         context.meta[NAME], context.meta[WRITTEN], context.default_map, context.meta[PROJECT], awaited = from_file
         context.meta[AWAITED] = awaited
@@ -140,12 +140,13 @@ def _take_file(context: click.Context, _: click.Parameter, path: str | None) -> 
     "--file",
     "-f",
     cls=FileOption,
+    multiple=True,
     metavar="FILE",
     type=click.Path(),
     expose_value=False,
     is_eager=True,
     callback=_take_file,
-    help="Options and command from a TOML file, or the services of a Compose file.",
+    help="Options and command from a TOML file, or the services of a Compose file; further ones change the first.",
 )
 @click.option(
     "--project",

@@ -9,14 +9,14 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from node.cli.exit_codes import CommandError
 from node.cli.options import project
-from node.cli.options.compose_document import VARIABLES, read_document, services_of
+from node.cli.options.compose_document import VARIABLES, read_documents
 from node.cli.options.compose_mounts import configs, secrets, tmpfs, volumes
 from node.cli.options.compose_values import (
     COMPLETED,
@@ -70,14 +70,16 @@ class ComposeService(NamedTuple):
     awaited: str
 
 
-def read_compose(path: str, name: str, in_project: str = "", *, copies_folders: bool = False) -> ComposeService:
+def read_compose(
+    paths: Sequence[str], name: str, in_project: str = "", *, copies_folders: bool = False
+) -> ComposeService:
     """Return the service that is called so, or the only one. One that the command line calls otherwise is not of the
     file's project.
 
     Raises SeveralServices, OSError, BadText and CommandError.
     """
-    document = read_document(path)
-    services = services_of(path, document)
+    path, *overrides = paths
+    document, services = read_documents(path, overrides)
     called = {_called(each): each for each in services}
     variables = _variables(document.get(VARIABLES) or [f"{Path(path).parent}/.env"])
     wanted = services if name else _asked_for(path, {key: services[each] for key, each in called.items()}, variables)
@@ -205,6 +207,8 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
         for place, written in table_of(service).items():
             for option, value in _field(place, filled(written, file.variables), file).items():
                 options[option] = [*options.get(option, ()), *value] if isinstance(value, list) else value
+        if str(options.get("stop-signal")).upper().removeprefix("SIG") in ("KILL", "9"):
+            options |= {"stop-signal": None, "stop-grace": "0s"}
         place = "image"
         options[place] = options.get(place) or _built_image(path, service, file)
         place = "entrypoint"

@@ -1,5 +1,5 @@
 """The text of a Docker Compose file as tables, with the files that it includes and what its services take over from
-others by `extends`.
+others by `extends`, and several files as one.
 
 All values stay the texts that are in the file: no port becomes a number to the base of 60, no `no` false. Paths in
 another file are from its own folder; here they are as the first file would say them.
@@ -8,7 +8,8 @@ another file are from its own folder; here they are as the first file would say 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,15 @@ PARTS = ("configs", "secrets", "volumes", "networks")
 """What a file has beside services, each by its name."""
 
 
+RESET, OVERRIDE = "!reset", "!override"
+
+
+class _Table(dict[Any, Any]):
+    """`instead`: names whose values in another file or service don't count, by their tags."""
+
+    instead: frozenset[str] = frozenset()
+
+
 class _Texts(yaml.SafeLoader):
     """Reads every plain word as a text, and no name twice in one table."""
 
@@ -37,13 +47,37 @@ class _Texts(yaml.SafeLoader):
             if name in names:
                 raise yaml.constructor.ConstructorError(None, None, f"{name!r} is there twice", node.start_mark)
             names.add(name)
-        return super().construct_mapping(node, deep)
+        table = _Table(super().construct_mapping(node, deep))
+        tags = {key.value: value.tag for key, value in node.value if value.tag in (RESET, OVERRIDE)}
+        table.instead = frozenset(tags)
+        for name in (name for name, tag in tags.items() if tag == RESET):
+            table.pop(name, None)
+        return table
+
+    def construct_plain(self, node: yaml.Node) -> Any:
+        if isinstance(node, yaml.MappingNode):
+            return self.construct_mapping(node, deep=True)
+        return self.construct_sequence(node, deep=True) if isinstance(node, yaml.SequenceNode) else node.value
 
 
+for _tag in (_Texts.DEFAULT_MAPPING_TAG, RESET, OVERRIDE):
+    _Texts.add_constructor(_tag, _Texts.construct_plain)
 _Texts.yaml_implicit_resolvers = {
     first: [(tag, pattern) for tag, pattern in known if tag.endswith((":merge", ":null"))]
     for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
 }
+
+
+def read_documents(path: str, overrides: Sequence[str]) -> tuple[Any, Table]:
+    """Return what a file says with what later ones change, and its services. Their paths are from its folder, too."""
+    document = read_document(path)
+    services = services_of(path, document)
+    for there in overrides:
+        other = read_document(there)
+        services = _joined("", services, services_of(there, other))
+        first = {VARIABLES: [str(Path(path).with_name(".env"))], **document}
+        document = _joined("", first, other)
+    return document, services
 
 
 def read_document(path: str, before: tuple[str, ...] = ()) -> Any:
@@ -113,7 +147,13 @@ def services_of(path: str, document: Any) -> Table:
             times = (document.get("spec") or {}).get("schedule") or "day@03:00"
             raise CommandError(f"{path}: {other}for a CronJob there is `fofoca submit --every '{times}' -- COMMAND`")
         raise CommandError(f"{path}: {other}expected a Compose file, with `services`")
-    return {name: _extended(path, services, name, ()) for name in services}
+    return _like(services, {name: _extended(path, services, name, ()) for name in services})
+
+
+def _like(written: Table, changed: Table) -> Table:
+    table = _Table(changed)
+    table.instead = getattr(written, "instead", table.instead)
+    return table
 
 
 def _extended(path: str, services: Table, name: str, before: tuple[tuple[str, str], ...]) -> Any:
@@ -129,7 +169,7 @@ def _extended(path: str, services: Table, name: str, before: tuple[tuple[str, st
     known = services if there == path else services_of(there, read_document(there))
     if not isinstance(known.get(base), dict):
         raise CommandError(f"{path}: services.{name}.extends: {there} has no service {base}")
-    own = {key: value for key, value in (service or {}).items() if key != "extends"}
+    own = _like(service or {}, {key: value for key, value in (service or {}).items() if key != "extends"})
     folder = os.path.relpath(Path(there).parent, Path(path).parent)
     return _joined("", _from(folder, _extended(there, known, base, (*before, (path, name)))), own)
 
@@ -139,10 +179,20 @@ def _joined(name: str, base: Any, own: Any) -> Any:
     if name in NAMED:
         base, own = _table(base), _table(own)
     if isinstance(base, dict) and isinstance(own, dict):
+        base = {key: each for key, each in base.items() if key not in getattr(own, "instead", ())}
         return base | {key: _joined(key, base[key], each) if key in base else each for key, each in own.items()}
+    if name == "volumes" and isinstance(base, list):
+        return [*{_target(each): each for each in (*base, *list_of(own))}.values()]
     if isinstance(base, list) and name not in WHOLE:
         return base + [each for each in list_of(own) if each not in base]
-    return own
+    return base if own is None and isinstance(base, dict) else own
+
+
+def _target(mount: Any) -> str:
+    """Return where a volume is inside; colons in variables part nothing."""
+    if isinstance(mount, dict):
+        return str(mount.get("target"))
+    return re.split(r":(?![^{]*\})", str(mount))[:2][-1]
 
 
 def _table(value: Any) -> Any:

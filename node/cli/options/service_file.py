@@ -13,6 +13,7 @@ command = ["httpd", "-f", "-p", "8080"]
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import click
@@ -39,14 +40,15 @@ class ServiceFile(NamedTuple):
 
 
 def read_service_file(
-    path: str, name: str, project: str, command: click.Command, *, copies_folders: bool = False
+    paths: Sequence[str], name: str, project: str, command: click.Command, *, copies_folders: bool = False
 ) -> ServiceFile:
     """Read a service. `name`, `project`: what the command line calls them, "" for nothing. `copies_folders`: those of
     this machine that a Compose file names."""
+    path = ", ".join(paths)
     try:
-        named, given, project, awaited = _read(path, name, project, copies_folders)
+        named, given, project, awaited = _read(paths, name, project, copies_folders)
     except OSError as error:
-        raise CommandError(f"{path} cannot be read: {error.strerror}") from None
+        raise CommandError(f"{error.filename or path} cannot be read: {error.strerror}") from None
     except BadText as error:
         raise CommandError(f"{path}: {error}") from None
     options = {
@@ -64,11 +66,14 @@ def read_service_file(
     return ServiceFile(named, words, defaults, project, awaited)
 
 
-def _read(path: str, name: str, project: str, copies_folders: bool) -> tuple[str, dict[str, Any], str, str]:
-    if path.lower().endswith(COMPOSE):
+def _read(paths: Sequence[str], name: str, project: str, copies_folders: bool) -> tuple[str, dict[str, Any], str, str]:
+    if all(each.lower().endswith(COMPOSE) for each in paths):
         from node.cli.options.compose import read_compose  # few have such a file, and what reads it is slow to come
 
-        return read_compose(path, name, project, copies_folders=copies_folders)
+        return read_compose(paths, name, project, copies_folders=copies_folders)
+    if len(paths) > 1:
+        raise CommandError(f"--file: {', '.join(paths)} can't be put together; of several, all are Compose files")
+    (path,) = paths
     given = {key.replace("_", "-"): value for key, value in read_toml(path).items()}
     named, in_project = given.pop("name", ""), str(given.pop("project", ""))
     if not isinstance(named, str):
