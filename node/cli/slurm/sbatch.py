@@ -18,6 +18,7 @@ from node.slurm.answers import BATCH_FAILED, expected_start
 from node.slurm.directives import SCRIPT_BYTES_MAX, check_script, script_components
 from node.slurm.host_files import with_hosts_of_files
 from node.slurm.option_parser import HelpAsked, OptionError, Parsed, refuse
+from node.slurm.ports_of_ids import port_doubt
 from node.slurm.request import Submission, doubts, job_body
 from node.slurm.sbatch_options import SBATCH, from_environment
 
@@ -47,6 +48,9 @@ def main(arguments: Sequence[str]) -> int:
         print("\n".join(f"sbatch: {each}" for each in told), file=sys.stderr)
     submission = _submission(text, parsed.words, options)
     for doubt in doubts(options, submission.directory):
+        print(f"sbatch: {doubt}", file=sys.stderr)
+    has_own_ports = "exclusive" in options or options.get("network") in ("bridge", "none")
+    if not has_own_ports and (doubt := port_doubt(text)):
         print(f"sbatch: {doubt}", file=sys.stderr)
     if others:
         return _submit(job_body(options, submission, others), options)

@@ -1,0 +1,43 @@
+"""Finds the lines of a batch script that make a port of the last digits of its job's id, to warn of them.
+
+In Slurm ids follow each other, so these digits tell jobs on one node apart. Here the last three name the job's home,
+as all releases promise.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+
+from scheduler.model.job_id import SHORT_NUMBER_MAX
+
+PORTS_MIN = 100
+"""Of so many, jobs that share a node seldom get the same."""
+LINE_LENGTH_MAX = 500
+_ID = r"SLURM_JOB_?ID"
+_REMAINDER = re.compile(rf"{_ID}(?::-\w*)?[\"}} ]*% *([1-9]\d{{0,8}})\b")
+_DIGITS = re.compile(rf"{_ID}(?:[\"}} ]*\| *tail -c ?|: +-|:\(-)([1-9])\b")
+
+
+def port_doubt(script: str) -> str:
+    """Return what to tell of the first such line; "" where there is none."""
+    for number, divisor in _divisors(script):
+        ports = divisor // math.gcd(divisor, SHORT_NUMBER_MAX + 1)
+        if ports < min(PORTS_MIN, divisor):
+            return (
+                f"line {number} makes a port of the end of the job's id, and ids here end in few ways ({ports}): jobs "
+                f"on one node may get the same port; take SLURM_JOB_ID % {divisor - 1}, or submit with --network=bridge"
+            )
+    return ""
+
+
+def _divisors(script: str) -> Iterator[tuple[int, int]]:
+    for number, whole in enumerate(script.split("\n") if "SLURM_JOB" in script else (), 1):
+        line = whole[:LINE_LENGTH_MAX].lstrip()
+        if line.startswith("#") or not re.search(r"(?<![a-z])port", line, re.IGNORECASE):
+            continue
+        if (remainder := _REMAINDER.search(line)) and remainder[1].endswith("0"):
+            yield number, int(remainder[1])
+        elif digits := _DIGITS.search(line):
+            yield number, 10 ** int(digits[1])
