@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-UNCHECKED = ("slurm.md", "upgrading.md")
+UNCHECKED = ("upgrading.md",)
 PAGES = [page for page in (*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")) if page.name not in UNCHECKED]
 NO_PROSE = re.compile(r"^```.*?^```|^(?:    |- `[^`\n]*`$)[^\n]*", re.MULTILINE | re.DOTALL)
 """Blocks of code, and the messages that docs/messages.md lists."""
