@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from node.errors import ApiProblem, InvalidValue, NodeError
+from node.notation.host_lists import compress_hosts
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.sizes import NUMBERS
-from node.slurm.syntax import compress_hosts
 
 BATCH_FAILED = "Batch job submission failed"
 """What `sbatch` tells before Slurm's sentence; `srun` and `salloc` have their own."""

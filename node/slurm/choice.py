@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from node.notation.host_lists import expand_hosts
 from node.slurm.jobs import QOS, Line
 from node.slurm.option_parser import Parsed
-from node.slurm.syntax import expand_hosts
 from scheduler.model.ranges import Ranges, common
 
 Named = tuple[int, Ranges]

@@ -30,12 +30,8 @@ def script_components(script: str) -> list[Parsed]:
     return options
 
 
-def directives(script: str) -> list[str]:
-    """Return the arguments that a script's `#SBATCH` lines hold; the first command ends them. Raises OptionError."""
-    return [word for words in _directives(script) for word in words]
-
-
 def _directives(script: str) -> Iterator[list[str]]:
+    """Yield the arguments of each `#SBATCH` line; the first command ends them. Raises OptionError."""
     for number, line in _comments(script):
         if not line.startswith(DIRECTIVE) or line[len(DIRECTIVE) : len(DIRECTIVE) + 1].strip(" \t-"):
             continue  # as there, `#SBATCH--mem=1G` is one

@@ -9,8 +9,8 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from node.notation.task_ranges import element_number
-from node.slurm.syntax import compress_hosts, format_ranges, parse_ranges
+from node.notation.host_lists import compress_hosts
+from node.notation.task_ranges import element_number, format_ranges, parse_ranges
 from scheduler.model.ranges import Ranges
 
 DEFAULT_PARTITION = "all"

@@ -7,10 +7,10 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from node.notation.host_lists import compress_hosts
 from node.slurm.documents import number
 from node.slurm.nodes import Partition, cores, extras, features, megabytes, reason, state_of, totals
 from node.slurm.show import VERSION
-from node.slurm.syntax import compress_hosts
 
 _STATES = {"draining": ["MIXED", "DRAIN"], "drained": ["IDLE", "DRAIN"]}
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from node.notation.host_lists import compress_hosts
 from node.slurm.columns import Column, plain
 from node.slurm.job_columns import memory, moment
 from node.slurm.jobs import DEFAULT_PARTITION
-from node.slurm.syntax import compress_hosts, format_extras, format_time
+from node.slurm.syntax import format_extras, format_time
 
 COMPACT = {
     "idle": "idle", "mixed": "mix", "allocated": "alloc", "draining": "drng", "drained": "drain", "down": "down",

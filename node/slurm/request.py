@@ -13,11 +13,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from node.errors import InvalidValue
+from node.notation.host_lists import expand_hosts
 from node.notation.job_components import VARIABLE
 from node.notation.job_syntax import SUBMIT_LINE, counts, job_name, parse_dependencies, parse_occasions, parse_warning
 from node.slurm.jobs import DEFAULT_PARTITION, QOS
 from node.slurm.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
-from node.slurm.syntax import expand_hosts, parse_memory, parse_time
+from node.slurm.syntax import parse_memory, parse_time
 
 OWN_VARIABLES = ("SLURM_", "FOFOCA_")
 """What another job was told of itself is not passed on."""

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Generic
 
+from node.notation.host_lists import compress_hosts
 from node.notation.quantities import format_elapsed
 from node.plain_text import printable
 from node.slurm import job_columns, nodes
@@ -20,7 +21,7 @@ from node.slurm.columns import Column, Item
 from node.slurm.job_columns import allocated, expected_end, memory, moment, requested
 from node.slurm.jobs import Line
 from node.slurm.nodes import Group, Partition, cores, reason, shown_state, totals
-from node.slurm.syntax import compress_hosts, format_extras
+from node.slurm.syntax import format_extras
 
 Entry = list[str]
 """The lines of one thing."""

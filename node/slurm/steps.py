@@ -12,8 +12,9 @@ from typing import NamedTuple
 
 from node.errors import InvalidValue
 from node.notation.host_lists import expand_hosts, hosts_in_order, repeated
+from node.notation.task_ranges import format_ranges, parse_job
 from node.slurm.option_parser import OptionError, Parsed, Table, refuse
-from node.slurm.syntax import format_ranges, parse_job, parse_time
+from node.slurm.syntax import parse_time
 from scheduler.model.ranges import joined
 
 PROGRAM = "/run/fofoca/bin/srun"

@@ -1,4 +1,4 @@
-"""How Slurm writes times, memory, host lists and job ids: read and written.
+"""How Slurm writes times, memory and signals: read and written. Host lists and job ids are in node/notation/.
 
 After the manual pages of sbatch, squeue and scontrol. Owns no option and no command.
 """
@@ -9,13 +9,6 @@ import re
 from collections.abc import Mapping
 
 from node.errors import InvalidValue
-from node.notation.host_lists import compress_hosts, expand_hosts
-from node.notation.task_ranges import format_ranges, parse_job, parse_ranges
-
-__all__ = [
-    "compress_hosts", "expand_hosts", "format_ranges", "format_time", "parse_job", "parse_memory",
-    "parse_ranges", "parse_signal", "parse_time",
-]  # fmt: skip
 
 UNLIMITED = frozenset({"unlimited", "infinite", "-1"})
 

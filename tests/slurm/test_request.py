@@ -17,7 +17,7 @@ from node.host.public_programs import PROGRAMS
 from node.notation.job_components import VARIABLE, of_component, variables
 from node.notation.job_syntax import parse_dependencies
 from node.notation.task_ranges import element_number
-from node.slurm.directives import directives
+from node.slurm.directives import script_components
 from node.slurm.option_parser import OptionError, refuse
 from node.slurm.request import Submission, doubts, environment, job_body
 from node.slurm.sbatch_options import SBATCH
@@ -182,7 +182,7 @@ def test_a_dependency_on_elements_of_an_array_waits_for_all_of_it() -> None:
 def test_what_would_change_the_result_is_refused_and_the_rest_passed_over() -> None:
     with pytest.raises(OptionError, match="--uid can't be honoured: jobs run as who submits them"):
         refuse(SBATCH.parse(["--uid=0"]), SBATCH)
-    (told,) = refuse(SBATCH.parse(directives("#!/bin/sh\n#SBATCH --hint=nomultithread -n 2\n")), SBATCH)
+    (told,) = refuse(script_components("#!/bin/sh\n#SBATCH --hint=nomultithread -n 2\n")[0], SBATCH)
     assert told.startswith("--hint is passed over")
 
 

@@ -7,20 +7,13 @@ import random
 import pytest
 
 from node.errors import InvalidValue
+from node.notation.host_lists import compress_hosts, expand_hosts
 from node.notation.quantities import format_elapsed
-from node.notation.task_ranges import element_number
-from node.slurm.directives import check_script, directives, is_script, script_components
+from node.notation.task_ranges import element_number, format_ranges, parse_job
+from node.slurm.directives import check_script, is_script, script_components
 from node.slurm.option_parser import OptionError
 from node.slurm.sbatch_options import SBATCH, SRUN, from_environment
-from node.slurm.syntax import (
-    compress_hosts,
-    expand_hosts,
-    format_ranges,
-    format_time,
-    parse_job,
-    parse_memory,
-    parse_time,
-)
+from node.slurm.syntax import format_time, parse_memory, parse_time
 from scheduler.model.job_id import make_job_id
 
 
@@ -134,9 +127,11 @@ def test_directives_end_at_the_first_command():
         "#!/bin/bash -l\n\n#SBATCH --job-name='two words'\n#SBATCH -n 4   # four\n# no directive\n##SBATCH -N 9\n"
         "#SBATCHX -N 8\n#SBATCH\t--time=5\necho\n#SBATCH -N 7\n"
     )
-    assert directives(script) == ["--job-name=two words", "-n", "4", "--time=5"]
+    assert [each.values for each in script_components(script)] == [
+        {"job-name": "two words", "ntasks": "4", "time": "5"}
+    ]
     with pytest.raises(OptionError, match="line 2"):
-        directives("#!/bin/sh\n#SBATCH --comment='open\n")
+        script_components("#!/bin/sh\n#SBATCH --comment='open\n")
 
 
 def test_a_word_among_the_directives_that_is_no_option_is_named():
@@ -185,4 +180,4 @@ def test_variables_set_options():
 
 
 def test_a_directive_may_follow_without_a_blank() -> None:
-    assert directives("#!/bin/sh\n#SBATCH--mem=64G\n#SBATCH-n2\n") == ["--mem=64G", "-n2"]
+    assert script_components("#!/bin/sh\n#SBATCH--mem=64G\n#SBATCH-n2\n")[0].values == {"mem": "64G", "ntasks": "2"}

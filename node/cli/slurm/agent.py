@@ -162,7 +162,7 @@ class Agent:
         self._find()
         if not self._direct:
             answered = _by_cli(method, target, body)
-            self.missing = answered.headers.get(MISSING, "")
+            self.missing = answered.missing
             return answered.body
         status, answer, self.missing = self._by_socket(method, target, b"" if body is None else encode_body(body))
         if status >= 400:

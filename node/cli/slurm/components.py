@@ -9,10 +9,10 @@ from collections.abc import Iterator, Sequence
 
 from node.cli.slurm.step import PASSED_ON
 from node.notation.job_components import VARIABLE, of_component
+from node.notation.task_ranges import parse_ranges
 from node.slurm.option_parser import OptionError, Parsed
 from node.slurm.sbatch_options import SRUN
 from node.slurm.steps import PROGRAM, kills_on_bad_exit
-from node.slurm.syntax import parse_ranges
 
 GROUP = ("--het-group", "--pack-group")
 

@@ -13,13 +13,13 @@ from typing import Any
 from node.cli.slurm.agent import Agent, own_name
 from node.errors import ApiProblem, InvalidValue
 from node.notation.moments import read_moment
+from node.notation.task_ranges import parse_job
 from node.slurm.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, Record, Steps, fields, records
 from node.slurm.choice import by_jobs, filters, is_kept, is_meant
 from node.slurm.columns import record_table
 from node.slurm.job_columns import group_name
 from node.slurm.jobs import Line, read_states
 from node.slurm.option_parser import OptionError, Parsed, table_of
-from node.slurm.syntax import parse_job
 from scheduler.model.ranges import Ranges
 
 OPTIONS = table_of(

@@ -11,11 +11,12 @@ from typing import Any
 
 from node.cli.slurm.agent import Agent, own_name, unknown_users
 from node.errors import ApiProblem, InvalidValue
+from node.notation.task_ranges import format_ranges, parse_job
 from node.slurm.choice import by_jobs, filters, is_kept
 from node.slurm.jobs import UNFINISHED, lines, read_states
 from node.slurm.option_parser import OptionError, Parsed, table_of
 from node.slurm.steps import PROGRAM
-from node.slurm.syntax import format_ranges, parse_job, parse_signal
+from node.slurm.syntax import parse_signal
 from scheduler.model.ranges import Ranges, common, joined
 
 OPTIONS = table_of(

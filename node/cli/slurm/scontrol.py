@@ -10,11 +10,13 @@ from collections.abc import Callable, Mapping, Sequence
 from node.cli.slurm.agent import Agent, target
 from node.cli.slurm.scontrol_show import show
 from node.errors import ApiProblem, InvalidValue
+from node.notation.host_lists import expand_hosts
+from node.notation.task_ranges import format_ranges, parse_job
 from node.slurm import job_changes
 from node.slurm.choice import by_jobs, is_meant
 from node.slurm.jobs import lines
 from node.slurm.option_parser import OptionError, table_of
-from node.slurm.syntax import expand_hosts, format_ranges, parse_job, parse_time
+from node.slurm.syntax import parse_time
 from scheduler.model.ranges import Ranges, has
 
 OPTIONS = table_of(

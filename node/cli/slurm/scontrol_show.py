@@ -11,14 +11,14 @@ from typing import Any
 
 from node.cli.slurm.agent import Agent
 from node.errors import InvalidValue
-from node.notation.host_lists import hosts_in_order
+from node.notation.host_lists import compress_hosts, expand_hosts, hosts_in_order
+from node.notation.task_ranges import parse_job
 from node.slurm import show as entries
 from node.slurm.choice import by_jobs, is_meant
 from node.slurm.jobs import Line, lines
 from node.slurm.nodes import partitions
 from node.slurm.request import KILL_WAIT_S
 from node.slurm.sizes import MEMORY_PER_CORE_BYTES
-from node.slurm.syntax import compress_hosts, expand_hosts, parse_job
 
 KINDS = {
     "hostnames hostname": "hostnames", "hostlist": "hostlist", "hostlistsorted": "hostlistsorted",

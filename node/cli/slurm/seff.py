@@ -9,11 +9,11 @@ from typing import Any
 from node.cli.slurm.agent import Agent
 from node.errors import InvalidValue
 from node.notation.quantities import format_elapsed
+from node.notation.task_ranges import parse_job
 from node.notify.advice import Use, advice, use_of
 from node.slurm.choice import by_jobs, is_meant
 from node.slurm.jobs import Line, lines
 from node.slurm.option_parser import OptionError, table_of
-from node.slurm.syntax import parse_job
 from scheduler.model.ranges import Ranges, has
 
 OPTIONS = table_of(

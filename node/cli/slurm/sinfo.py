@@ -10,6 +10,7 @@ from typing import Any
 
 from node.cli.slurm.agent import Agent
 from node.cli.slurm.heading import print_date
+from node.notation.host_lists import compress_hosts, expand_hosts
 from node.notation.quantities import format_elapsed
 from node.slurm.columns import Field, by_letters, by_names, in_order, table
 from node.slurm.job_columns import moment
@@ -26,7 +27,6 @@ from node.slurm.nodes import (
     state_of,
 )
 from node.slurm.option_parser import OptionError, Parsed, table_of
-from node.slurm.syntax import compress_hosts, expand_hosts
 
 DEFAULT = "%#P %.5a %.10l %.6D %.6t %N"
 SUMMARY = "%#P %.5a %.10l %.16F %N"

@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable, Sequence
 
 from node.cli.slurm.agent import Agent
+from node.notation.task_ranges import parse_job
 from node.slurm.columns import Column, by_letters, in_order, table
 from node.slurm.jobs import Line, lines
 from node.slurm.option_parser import table_of
-from node.slurm.syntax import parse_job
 
 OPTIONS = table_of(
     values="jobs/j format/o partition/p sort/S user/u clusters/M",

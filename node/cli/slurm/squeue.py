@@ -11,12 +11,12 @@ from typing import Any
 from node.cli.slurm.agent import Agent, lacking, own_name, unknown_users
 from node.cli.slurm.heading import print_date
 from node.errors import InvalidValue
+from node.notation.task_ranges import parse_job
 from node.slurm.choice import Named, by_jobs, filters, is_kept
 from node.slurm.columns import by_letters, by_names, in_order, table
 from node.slurm.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
 from node.slurm.jobs import COMPACT, UNFINISHED, Line, lines, read_states
 from node.slurm.option_parser import OptionError, Parsed, table_of
-from node.slurm.syntax import parse_job
 
 KEPT_S = 300.0
 """Slurm's MinJobAge: for so long ended jobs are still shown to who asks for their states."""

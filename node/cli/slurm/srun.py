@@ -12,13 +12,13 @@ from collections.abc import Mapping, Sequence
 from node.cli.slurm.components import run_on_components
 from node.cli.slurm.step import run_step, tell
 from node.client.api_client import Agents, parse_address
+from node.notation.task_ranges import parse_job
 from node.slurm.host_files import with_hosts_of_files
 from node.slurm.option_parser import OptionError, Parsed
 from node.slurm.programs import beside
 from node.slurm.programs import command as programs
 from node.slurm.sbatch_options import SRUN, from_environment
 from node.slurm.steps import PROGRAM, Allocation, described, passed_over, step_request
-from node.slurm.syntax import parse_job
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 from node.cli.slurm.agent import Agent
 from node.cli.slurm.sacct import print_fields, steps_asked
+from node.notation.task_ranges import parse_job
 from node.slurm.accounting import fields, records
 from node.slurm.choice import by_jobs, is_meant
 from node.slurm.columns import record_table
 from node.slurm.option_parser import OptionError, table_of
-from node.slurm.syntax import parse_job
 
 OPTIONS = table_of(
     values="format/o jobs/j fields delimiter",
