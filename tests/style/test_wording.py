@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-UNCHECKED = ("upgrading.md",)
-PAGES = [page for page in (*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")) if page.name not in UNCHECKED]
+PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")]
 NO_PROSE = re.compile(r"^```.*?^```|^(?:    |- `[^`\n]*`$)[^\n]*", re.MULTILINE | re.DOTALL)
 """Blocks of code, and the messages that docs/messages.md lists."""
 QUOTED = re.compile(r"`[^`]*`|'\w+;[\w;]+'")
