@@ -29,6 +29,7 @@ from scheduler.core.records import (
 )
 from scheduler.home.attempts import AskOptions, Attempts
 from scheduler.home.eligibility import MAY_RUN_ELSEWHERE, Eligibility
+from scheduler.home.ended_or_lost import RestartPolicy
 from scheduler.home.fast_path import FastPath
 from scheduler.home.gangs import Gangs
 from scheduler.home.handover import Handovers
@@ -45,7 +46,6 @@ from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.requeue import Requeues
 from scheduler.home.reserved_nodes import ReservedNodes
-from scheduler.home.restarts import RestartPolicy
 from scheduler.home.retention import JobRetention, readable
 from scheduler.home.task_actions import TaskActions
 from scheduler.home.task_ranges import HomeRanges

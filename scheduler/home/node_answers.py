@@ -1,19 +1,19 @@
 """Handles what nodes answer about this home's attempts: taken, refused, started, ended, or not there.
 
 An answer counts only for a task's newest attempt, while that is live. A node that has an older one is asked to stop it.
-`restarts.py` decides what follows from an end, `gangs.py` does for gangs.
+`ended_or_lost.py` decides what follows from an end, `gangs.py` does for gangs.
 """
 
 from __future__ import annotations
 
 from scheduler.core.effects import Effects
+from scheduler.home.ended_or_lost import RestartPolicy
 from scheduler.home.fast_path import FastPath
 from scheduler.home.gangs import Gangs
 from scheduler.home.handover import Handovers
 from scheduler.home.lifecycle import Phase, Step, phase_of
 from scheduler.home.news import tell_condition
 from scheduler.home.queue_client import QueueClient
-from scheduler.home.restarts import RestartPolicy
 from scheduler.home.task_actions import HomePart, TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.model.condition import NO_CONDITION, Condition

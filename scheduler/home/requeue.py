@@ -1,7 +1,7 @@
 """Ends attempts so that their tasks can run elsewhere or later: requeued, evicted or preempted.
 
 What is moved is stopped first, and marked in the ledger: when its end arrives, it is queued again and has cost no
-try. What becomes of it then is for `restarts.py`.
+try. What becomes of it then is for `ended_or_lost.py`.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scheduler.home.restarts import AFTER, Ended, Next, Work, ended_as, work_of
+from scheduler.home.ended_or_lost import AFTER, Ended, Next, Work, ended_as, work_of
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec, OnLost
 from scheduler.model.resources import Resources

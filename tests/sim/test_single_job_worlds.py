@@ -8,7 +8,7 @@ import pytest
 
 from scheduler.core.effects import Effects
 from scheduler.executor.leases import LeaseHolder
-from scheduler.home.restarts import RestartPolicy
+from scheduler.home.ended_or_lost import RestartPolicy
 from scheduler.model.actions import StartContainer
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import JobSpec, OnLost

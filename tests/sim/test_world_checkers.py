@@ -13,10 +13,10 @@ from scheduler.executor import admission, executor, freezing
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.orphans import Orphans
 from scheduler.home import attempts, home, intake, jobs, queue_client, task_actions
+from scheduler.home.ended_or_lost import RestartPolicy
 from scheduler.home.job_ids import JobIds
 from scheduler.home.lifecycle import LIVE, Step, phase_of
 from scheduler.home.node_answers import NodeAnswers
-from scheduler.home.restarts import RestartPolicy
 from scheduler.model.messages import EndedAck
 from scheduler.model.task import TaskRecord
 from scheduler.model.timeline import StartEvidence
