@@ -11,7 +11,7 @@ import pytest
 from node.cli.commands import cluster
 from node.client.api_client import Agents, Answer
 from node.config import agent as agent_config
-from node.errors import InvalidValue
+from node.errors import AgentUnreachable, InvalidValue
 from node.host import checks
 from node.joining import host_setup
 from node.joining.invitation import Invitation, Newcomer, Welcome
@@ -104,6 +104,17 @@ def test_what_is_no_token_is_refused_before_anybody_is_asked(welcoming, fofoca):
     assert refused.code == 2
     assert "fofoca cluster invite" in refused.err
     assert not welcoming[1]
+
+
+def test_a_wrong_port_is_told_with_where_to_find_the_right_one(welcoming, fofoca, tmp_path, monkeypatch):
+    def hang_up(self, path, body):
+        raise AgentUnreachable("127.0.0.1:7946", "the connection broke")
+
+    monkeypatch.setattr(Agents, "post_bytes", hang_up)
+    options = ("--token", str(welcoming[0]), "--address", "192.168.1.12", "--config", str(tmp_path / "agent.toml"))
+    refused = fofoca("cluster", "join", "127.0.0.1:7946", *options)
+    assert refused.code == 75
+    assert "port that `fofoca cluster invite` printed" in refused.err
 
 
 def test_the_configuration_that_the_manual_has_written_by_hand_is_the_one_that_commands_write(tmp_path):

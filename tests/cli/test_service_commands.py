@@ -134,6 +134,13 @@ def test_a_service_that_starts_again_and_again_is_told_in_the_list(fofoca: Calla
     assert fofoca("service", "ls").out.splitlines()[1].endswith("started again 2 times, last after: out of memory")
 
 
+def test_the_list_names_the_version_that_a_fault_was_of(fofoca: Callable[..., Any], agent: Any) -> None:
+    known = service(version=2, failed_version=1, failed_reason="unhealthy")
+    agent.prepare("GET", "/v1/services", [known])
+    agent.prepare("GET", PATH, known)
+    assert fofoca("service", "ls").out.splitlines()[1].endswith("version 1 was given up: unhealthy")
+
+
 def test_what_others_wait_for_runs_once_as_a_job(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text(
         "services:\n  move: {image: shop, command: migrate, restart: 'no', ports: ['80:80']}\n"

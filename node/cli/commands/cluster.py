@@ -12,11 +12,11 @@ import click
 from node.cli import connect, output
 from node.cli.commands import protection
 from node.cli.each import for_each
-from node.cli.exit_codes import TASK_FAILED, CommandError
+from node.cli.exit_codes import AWAY, BAD_INPUT, TASK_FAILED, CommandError
 from node.cli.names import NODE
 from node.cli.own_config import USUAL, own_config
 from node.client.cluster_protection import order
-from node.errors import ClientError
+from node.errors import AgentUnreachable, ClientError
 from node.notation.quantities import parse_duration
 
 SERVES_S_MAX = 60.0
@@ -238,4 +238,9 @@ def _ask(place: AgentAddress, invitation: Invitation, newcomer: Newcomer) -> Wel
     from node.joining.invitation import PATH, Welcome
 
     agents = Agents([place], None, connect.ca_file() if place.tls else None)
-    return invitation.open(agents.post_bytes(PATH, invitation.seal(newcomer)).body, Welcome)
+    try:
+        answer = agents.post_bytes(PATH, invitation.seal(newcomer))
+    except AgentUnreachable as error:
+        hint = "take the address and port that `fofoca cluster invite` printed, those of the node's API"
+        raise CommandError(f"{error}; {hint}", AWAY if error.is_silent else BAD_INPUT) from None
+    return invitation.open(answer.body, Welcome)

@@ -279,7 +279,12 @@ def _trouble(agents: Agents, service: dict[str, Any]) -> str:
     with contextlib.suppress(ApiProblem, AgentUnreachable):
         service = agents.get(_path(service["name"]), owner=service["owner"]).json()
     reasons = (each["reason"] for each in service["instances"])
-    return next(filter(None, (service["failed_reason"], *reasons)), "")
+    return next(filter(None, (_given_up(service), *reasons)), "")
+
+
+def _given_up(service: dict[str, Any]) -> str:
+    version = service["failed_version"]
+    return f"version {version} was given up: {service['failed_reason']}" if version else ""
 
 
 @service.command("show", short_help="Show a service and its instances.")
@@ -307,8 +312,8 @@ def _print_service(status: dict[str, Any]) -> None:
     print(_summary(status))
     if status.get("address"):  # a node of an earlier version doesn't tell
         print(f"address: {status['address']} (inside the cluster only: for its containers and programs on nodes)")
-    if status["failed_version"]:
-        print(f"version {status['failed_version']} was given up: {printable(status['failed_reason'])}")
+    if given_up := _given_up(status):
+        print(printable(given_up))
     _print_instances(status["instances"])
     output.print_warnings(status)
 
