@@ -20,6 +20,11 @@ from scheduler.placement.fit import first_unmet
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.job_policy import JobPolicy
 
+TURNS_MAX = 20
+"""How many beginnings and ends of reservations a forecast looks ahead: each costs a look at all nodes."""
+AFTER_TURN_S = 0.001
+"""Past the rounding between the wall clock and the monotonic one."""
+
 
 class Forecast(msgspec.Struct, frozen=True):
     """`places`: where its tasks could be now, {node: how many}. `start_in_s`: 0 now; None when no estimate tells.
@@ -34,9 +39,23 @@ class Forecast(msgspec.Struct, frozen=True):
 
 
 def start_in_s(
-    spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, releases: ReleaseEstimates, now: float
+    spec: JobSpec, job_policy: JobPolicy, view: ClusterView, releases: ReleaseEstimates, now: float
 ) -> float | None:
-    """Return in how many seconds enough nodes should have room for a task, or for a gang; None for never."""
+    """Return in how many seconds a job could start: now, or when a reservation has begun or ended. None for never."""
+    from_s = now
+    for _ in range(TURNS_MAX):
+        if not any(job_policy.pending_reasons(spec, from_s)):
+            room_s = _room_s(spec, job_policy.constraints(spec, from_s), view, releases)
+            if room_s < inf:
+                return max(from_s, room_s) - now
+        from_s = job_policy.reservations(from_s)[1] + AFTER_TURN_S
+        if from_s == inf:
+            break
+    return None
+
+
+def _room_s(spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, releases: ReleaseEstimates) -> float:
+    """Return when enough nodes should have room for a task, or for a gang."""
     amount = spec.request * (spec.gang.tasks_per_node if spec.gang else 1)
     times = sorted(
         releases.earliest_free_s(node, amount)
@@ -44,8 +63,7 @@ def start_in_s(
         if node.usable and first_unmet(constraints, node.labels) is None
     )
     needed = spec.gang.nodes if spec.gang else 1
-    due_s = times[needed - 1] if len(times) >= needed else inf
-    return None if due_s == inf else max(0.0, due_s - now)
+    return times[needed - 1] if len(times) >= needed else inf
 
 
 def without_other_place(

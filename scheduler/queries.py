@@ -258,7 +258,7 @@ class Queries:
         places = {}
         if not job.pending_reasons and not waiting and spec.gang is None:
             places = self.parts.view.place(spec.request, constraints, job.placeable, self._seed)
-        in_s = None if job.pending_reasons else start_in_s(spec, constraints, self.parts.view, self.parts.releases, now)
+        in_s = start_in_s(spec, self.parts.job_policy, self.parts.view, self.parts.releases, now)
         return Forecast(
             places,
             in_s,

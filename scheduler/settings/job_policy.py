@@ -148,7 +148,8 @@ class JobPolicy:
         account = charged_account(self.settings, owner, account)
         mine = value is not None and _among(owner, account, value.users, value.accounts)
         if value is None or not mine or value.end_unix_s <= unix_s:
-            raise InvalidSpec("queueing.reservation", name, "a reservation for you or your account that is not over")
+            right = "name a reservation that is for you or your account, and not over"
+            raise InvalidSpec("queueing.reservation", name, right)
         return msgspec.structs.replace(
             spec, constraints=(*spec.constraints, Constraint(NODE, Operator.IN, value.nodes))
         )

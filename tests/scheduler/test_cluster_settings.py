@@ -349,6 +349,16 @@ def test_a_job_whose_limit_reaches_into_a_reservation_waits_for_that_and_is_told
     assert (running(cluster, fits), running(cluster, waits)) == (1, 0)
 
 
+def test_a_forecast_puts_a_job_that_reaches_into_a_reservation_behind_it() -> None:
+    cluster = Cluster(nodes=2, run_mean_s=1e6)
+    reserve(cluster, ("n1", "n2"), 3 * HOUR_S, HOUR_S)
+    long = msgspec.structs.replace(SPEC, time_limit_s=6 * HOUR_S)
+    too_large = msgspec.structs.replace(long, request=SPEC.request * 1000)
+    now = cluster.world.hosts["n1"].clock()
+    starts = [cluster.agent("n1").forecast("ana", spec, now).start_in_s for spec in (long, too_large)]
+    assert starts == [pytest.approx(4 * HOUR_S, abs=10), None]
+
+
 def test_a_node_that_keeps_itself_for_others_too_early_is_named_and_others_are_asked() -> None:
     cluster = Cluster(nodes=2, run_mean_s=1e6)
     reserve(cluster, ("n1",), 30 * 86_400, HOUR_S)

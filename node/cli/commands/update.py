@@ -32,6 +32,7 @@ def update(job: JobTasks, **options: Any) -> Any:
 
     \b
     fofoca update 12001 --memory 512M --limit-cpu 2
+    fofoca update 12001 --time 2h
     """
     body = body_of(options)
     job_body.refuse_empty(click.get_current_context(), options)
