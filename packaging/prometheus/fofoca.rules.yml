@@ -8,7 +8,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} node(s) of the cluster can't be reached; `fofoca cluster` on any other one names them"
+          summary: "{{ $value }} node(s) of the cluster can't be reached; `fofoca cluster` on any other one names them, `fofoca service ls` shows whether users are hurt"
           runbook: docs/troubleshooting.md#fofocanodelost
       - alert: FofocaNoHostToLose
         expr: max(fofoca_protected) == 1 and max(fofoca_hosts_that_may_be_lost) == 0
