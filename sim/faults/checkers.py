@@ -358,6 +358,10 @@ class Checkers:
             self.report_violation("what is frozen loses nothing", f"{id_} stands still, though it is none that may")
         self._count(node, id_, Resources(0, spec.request.memory_bytes, spec.request.extra))
 
+    def asleep(self, node: str, allocation: Allocation) -> None:
+        """A site's container sleeps: others may have its room."""
+        self._count(node, allocation.id, Resources(extra=allocation.spec.request.extra))
+
     def thawed(self, node: str, allocation: Allocation) -> None:
         self._count(node, allocation.id, allocation.spec.request)
 

@@ -33,6 +33,7 @@ DIFFERS = {
     "what came after 22.05": ["start and end", "scancel 999999", "sstat -n -j 999999"],
     "the notice of a requeue": ["requeues itself once"],
     "components of a job": ["a heterogeneous job"],
+    "the last four digits of ids": ["a port from the id"],
     "steps of a job with `--export=NAMES`": ["what steps see of chosen variables"],
 }
 """Rows of the manual's table, and which answers are other ones for that reason."""
