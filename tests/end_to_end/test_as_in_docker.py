@@ -67,6 +67,8 @@ def test_programs_see_what_they_see_in_docker(engine: LabEngine, tmp_path: Path)
     answers, said = ask(engine, tmp_path / "asked"), kept(ANSWERS)
     # Newer releases of systemd want core dumps, which no task has unless it asks.
     answers["systemd"] = re.sub("Failed to set RLIMIT_CORE: .*\n", "", answers["systemd"])
+    # The image has this host's systemd, and Debian 13's resets its terminal first.
+    answers["systemd"] = answers["systemd"].removeprefix("\x1b[!p\x1b]104\x07\x1b[?7h")
     other = {question for questions in DIFFERS.values() for question in questions}
     assert set(answers) == set(said)
     differing = {each for each in said if answers[each] != said[each]}
