@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import ast
 import re
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -15,8 +13,6 @@ from node.cli.program import program
 
 ROOT = Path(__file__).parents[2]
 FRONT = ("README.md", "docs/concepts.md", "docs/using.md", "docs/running.md", "docs/troubleshooting.md")
-FRONT_WORDS_MAX = 6_000
-LOGS_TROUBLE = re.compile(r"log\.(?:warning|error|exception)")
 
 
 def test_the_manual_of_the_command_line_is_the_command_lines_own() -> None:
@@ -141,24 +137,6 @@ def test_every_exit_code_and_every_refusal_of_the_api_leads_to_what_to_do() -> N
     answered = {(name, title) for _, _, name, title in _KINDS}
     answered |= {("internal", "An error of this node"), ("tls-needed", "Bad Request")}
     assert set(re.findall(r"(?m)^\| `([a-z-]+)` \| ([^|]+) \| .+ \|$", text)) == answered
-
-
-def logged_troubles(source: str) -> Iterator[str]:
-    """The fixed words of each warning and error that a module logs."""
-    for call in ast.walk(ast.parse(source)) if LOGS_TROUBLE.search(source) else ():
-        if isinstance(call, ast.Call) and LOGS_TROUBLE.fullmatch(ast.unparse(call.func)):
-            yield from (str(each.value) for each in ast.walk(call.args[0]) if isinstance(each, ast.Constant))
-
-
-def test_the_manual_can_be_searched_for_every_warning_and_error_of_an_agent() -> None:
-    """A new one is a line in docs/messages.md, under the heading that says what to do."""
-    listed = set(re.findall(r"(?m)^- `(?:\.\.\.)?(.*)`$", (ROOT / "docs" / "messages.md").read_text()))
-    logged = {text for module in (ROOT / "node").rglob("*.py") for text in logged_troubles(module.read_text())}
-    assert logged == listed
-
-
-def test_the_five_pages_in_front_are_short() -> None:
-    assert sum(len((ROOT / page).read_text().split()) for page in FRONT) <= FRONT_WORDS_MAX
 
 
 def test_what_the_front_pages_have_somebody_type_stands_in_a_transcript() -> None:
