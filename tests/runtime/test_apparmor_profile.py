@@ -29,6 +29,14 @@ def test_it_denies_what_leads_to_the_host() -> None:
     assert "peer=unconfined" not in "".join(line for line in text.splitlines() if "trace, read" in line)
 
 
+def test_host_tools_with_any_label_may_signal_and_inspect_a_container() -> None:
+    rules = [line.strip() for line in apparmor.profile("x").splitlines() if line.split()[0] in ("signal", "ptrace")]
+    assert [rule for rule in rules if not rule.endswith(" peer=x,")] == [
+        "signal (receive),",
+        "ptrace (tracedby, readby),",
+    ]
+
+
 def test_every_rule_is_a_line_of_its_own_in_one_profile() -> None:
     head, *rules, end, last = apparmor.profile("x").split("\n")
     assert (head, end, last) == ("profile x flags=(attach_disconnected,mediate_deleted) {", "}", "")

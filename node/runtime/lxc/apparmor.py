@@ -58,9 +58,11 @@ def profile(name: str = NAME, of_sys: tuple[str, ...] = ("/sys/**",)) -> str:
         "unix,",
         "dbus,",
         f"signal (send, receive) peer={name},",
-        "signal (receive) peer=unconfined,",
+        # No peer is named for incoming access, because AppArmor 4 gives lxc-attach and lxc-execute their own labels.
+        # The sender's profile must allow the access too, so containers with different profiles remain separated.
+        "signal (receive),",
         f"ptrace (trace, read, tracedby, readby) peer={name},",
-        "ptrace (tracedby, readby) peer=unconfined,",
+        "ptrace (tracedby, readby),",
         "deny mount,",
         "deny umount,",
         "deny remount,",
