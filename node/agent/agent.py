@@ -32,6 +32,7 @@ from node.agent.systemd import ServiceManager
 from node.api.rpc import serve_calls
 from node.api.server import serve
 from node.config.agent import AgentConfig
+from node.config.node_address import with_node_address
 from node.config.sections import join_address
 from node.errors import IdentityTaken, NodeError
 from node.events.log import Tell
@@ -83,6 +84,7 @@ def run(config: AgentConfig, first_start: Path | None = None) -> None:
     share_memory()
     logs.configure(config.log.level, config.log.format, config.node_name)
     try:
+        config = with_node_address(config)
         number_lost = 0
         while True:
             agent = Agent(config, first_start=first_start, but=number_lost)

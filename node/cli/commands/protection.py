@@ -64,9 +64,10 @@ def _recover_here(path: Path, yes: bool) -> Any:
     import trio
 
     from node.config import agent
+    from node.config.node_address import with_node_address
     from node.protection.own_part import OwnPart
 
-    config = agent.load(path)
+    config = with_node_address(agent.load(path))
     own = OwnPart(config, config.data_dir)
     members = dict(own.place.now.members)
     if config.node_name not in members:
