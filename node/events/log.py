@@ -2,7 +2,7 @@
 
 Owns their positions and the one thread that reads and writes them. What is told is written within a moment, together
 with what else was told in it; a power cut may cost the last seconds. Losing events harms nobody: where the disk takes
-none they are dropped, and a damaged file is begun anew.
+none they are dropped, and a damaged file is moved aside.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from node import logs
 from node.errors import NodeError
 from node.events.condense import Told, condense
 from node.events.event import Event, EventFilter, EventPage, EventQuery
+from node.host.set_aside import set_aside
 from scheduler.model.notice import Notice, NoticeKind, phrase
 
 GATHER_S = 0.1
@@ -255,7 +256,7 @@ def _open(path: Path | None) -> tuple[sqlite3.Connection, str]:
         if damage:
             with suppress(sqlite3.Error, OSError):
                 for suffix in ("", "-wal", "-journal"):
-                    path.with_name(path.name + suffix).unlink(missing_ok=True)
+                    set_aside(path.with_name(path.name + suffix), f"the event log is damaged: {damage}")
                 return _connect(path), damage
         log.warning("events can't be kept on disk", path=str(path))
     return _connect(":memory:"), damage

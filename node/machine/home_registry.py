@@ -15,6 +15,7 @@ import trio
 
 from node import logs
 from node.host.durable_file import write_durably
+from node.host.set_aside import set_aside_if_damaged
 
 HOMES_MAX = 30_000
 RETRY_S = 10.0
@@ -54,6 +55,7 @@ class HomeRegistry:
                 self.merge(decode(path.read_bytes()))
             except (OSError, msgspec.MsgspecError) as error:
                 log.warning("the list of known homes can't be read; it begins anew", path=str(path), why=str(error))
+                set_aside_if_damaged(path, error)
 
     def merge(self, known: HomeList) -> None:
         self.complete = self.complete or known.complete

@@ -16,6 +16,7 @@ import trio
 
 from node import logs
 from node.host.durable_file import write_durably
+from node.host.set_aside import set_aside_if_damaged
 from node.machine.trends import Load, Trend
 from node.peers.gossip import GossipService
 from node.rhythm import rest
@@ -146,4 +147,5 @@ def _read(path: Path) -> tuple[Trend, Trend]:
         pass
     except (OSError, msgspec.MsgspecError) as error:
         log.warning("how full this node was can't be read, and begins anew", path=str(path), why=str(error))
+        set_aside_if_damaged(path, error)
     return Trend(), Trend()

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from node import logs
+from node.host.set_aside import set_aside_if_damaged
 from node.network.pools import REST_S, PortKey
 from scheduler.model.task import AllocationId
 
@@ -130,26 +131,28 @@ class AttachmentRecords:
             self._cleaner.submit(gone.unlink, missing_ok=True)
 
     def resting(self) -> dict[str, float]:
-        """Return the addresses that may not be used again yet, and until when (wall clock). Remove expired ones."""
-        addresses = {}
+        """Return the addresses that may not be reused yet, and until when (wall clock)."""
+        now_s = time.time()
+        return {path.name.removeprefix(RESTING): until_s for path, until_s in self._markers() if until_s > now_s}
+
+    def _markers(self) -> Iterator[tuple[Path, float]]:
+        """Yield the marker file of each released address, and its expiry time."""
         for path in self._directory.glob(f"{RESTING}*"):
             with suppress(FileNotFoundError):
-                until_s = path.stat().st_mtime + REST_S
-                if until_s > time.time():
-                    addresses[path.name.removeprefix(RESTING)] = until_s
-                else:
-                    path.unlink()
-        return addresses
+                yield path, path.stat().st_mtime + REST_S
 
     def _read(self) -> Iterator[tuple[str, Attachment]]:
         for path in (*self._directory.glob("*.tmp"), *self._directory.glob(f"{GONE}*")):
             path.unlink()  # the agent died while it wrote or removed this file
+        for path, until_s in self._markers():
+            if until_s <= time.time():
+                path.unlink(missing_ok=True)
         for path in self._directory.glob("*.json"):
             try:
                 attachment = msgspec.json.decode(path.read_bytes(), type=Attachment)
             except msgspec.MsgspecError as error:
                 # Files are not synced, so a power loss leaves new ones empty. It leaves no container either.
                 log.warning("what a container had of the network can't be read", path=str(path), why=str(error))
-                path.unlink()
+                set_aside_if_damaged(path, error)
             else:
                 yield attachment.name, attachment

@@ -22,6 +22,7 @@ from node import logs
 from node.config.notify import NotifySection
 from node.errors import InvalidValue
 from node.host.durable_file import write_durably
+from node.host.set_aside import is_set_aside, set_aside_if_damaged
 from node.lazy_module import lazy_module
 from node.notify import texts, web
 from node.notify.addresses import Reachable
@@ -189,7 +190,7 @@ class Notifier:
     def _left(self) -> list[Word]:
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
-            paths = sorted(self._folder.iterdir())[:WAITING_MAX]
+            paths = sorted(each for each in self._folder.iterdir() if not is_set_aside(each))[:WAITING_MAX]
         except OSError as error:
             log.warning("what is to be told is not kept for the next agent", why=str(error))
             return []
@@ -200,8 +201,8 @@ class Notifier:
             except OSError as error:
                 log.warning("left for the next agent to tell", path=str(path), why=str(error))
                 continue
-            except msgspec.DecodeError:
-                path.unlink(missing_ok=True)
+            except msgspec.DecodeError as error:
+                set_aside_if_damaged(path, error)
                 continue
             if time.time() - word.since_unix_s < FORGOTTEN_S:
                 words.append(word)

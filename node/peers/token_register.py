@@ -16,6 +16,7 @@ import trio
 from node import logs
 from node.errors import Busy, DiskFull, PeerError
 from node.host.durable_file import write_durably
+from node.host.set_aside import set_aside_if_damaged
 from node.peers.rpc import Peers, of_all
 from node.rhythm import rest
 from node.security.tokens import Claims
@@ -66,6 +67,7 @@ class TokenRegister:
                 self._seen, self._revoked = {each.id: each for each in held.seen}, dict(held.revoked)
             except (OSError, msgspec.MsgspecError) as error:
                 log.error("revoked tokens can't be read; other nodes tell them again", path=str(path), why=str(error))
+                set_aside_if_damaged(path, error)
         peers.register(METHOD, self._on_revoked)
 
     def revoked(self, id_: str) -> bool:

@@ -10,17 +10,20 @@ import os
 import shutil
 import signal
 import subprocess
+import threading
 import time
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
+from node import logs
 from node.config.sections import join_address
 from node.errors import NodeError
 from node.host.durable_file import write_durably
 from node.host.process_tree import beginning_with
-from node.protection.place import AUTHORITIES, OWN
+from node.host.set_aside import set_aside
+from node.protection.place import AUTHORITIES, OWN, Place
 
 STOP_S = 10.0
 POLL_S = 0.05
@@ -45,6 +48,10 @@ OPTIONS = (
     "--log-level=error",  # each write by the gateway is a warning
     "--log-outputs=stderr",
 )
+UNKNOWN_ID = "unknown"
+"""The id in a rebuilt membership. It is not empty, so the member can never bootstrap a new cluster."""
+
+log = logs.get("protection")
 
 
 class Membership(msgspec.Struct, frozen=True):
@@ -69,6 +76,7 @@ class EtcdProcess:
         self._log = folder / "log"
         self._node = node
         self._listen, self._port = listen, port
+        self._lock = threading.RLock()
         self._process: subprocess.Popen[bytes] | None = None
         self.client_url, self.peer_url = (f"https://{join_address(address, each)}" for each in (port, port + 1))
 
@@ -79,65 +87,82 @@ class EtcdProcess:
         return os.path.realpath(path) if path else None
 
     def membership(self) -> Membership | None:
-        """Return what this host's member was told; None without one. One that can't be read is given up: etcd finds it
-        lost, and this host or another one begins anew.
-        """
+        """Return the stored membership, or None if the file is missing or damaged. See `repair` for those cases."""
         try:
             return msgspec.json.decode(self._told.read_bytes(), type=Membership)
-        except FileNotFoundError:
-            return None
-        except msgspec.DecodeError:
-            self.end()
+        except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
             return None
 
+    def repair(self, place: Place) -> None:
+        """Handle a damaged or missing membership file. Raises OSError.
+
+        If `place` lists this node as a member and the data exists, the file is rebuilt. That is sufficient because etcd
+        reads its peers from its own data. Otherwise the remaining files are moved aside.
+        """
+        with self._lock:
+            if self.membership() is not None or not (self._told.exists() or self._data.exists()):
+                return
+            set_aside(self._told, "the etcd membership file is damaged")
+            if place.etcd and self._node in dict(place.members) and any(self._data.glob("member/wal/*.wal")):
+                rebuilt = Membership(place.etcd, place.version, {self._node: self.peer_url}, UNKNOWN_ID)
+                write_durably(self._told, msgspec.json.encode(rebuilt), 0o600)
+                log.warning("rebuilt the damaged or missing etcd membership file", path=str(self._told))
+            else:
+                self.end()
+
     def begin(self, membership: Membership) -> None:
-        """Become a member, unless this host is that one already; what is left of another one is removed. OSError."""
-        former = self.membership()
-        if former is None or (former.etcd, former.id) != (membership.etcd, membership.id):
-            self.end()
-            write_durably(self._told, msgspec.json.encode(membership), 0o600)
-        self.keep_running()
+        """Start this member. The data of a different, earlier membership is moved aside. Raises OSError."""
+        with self._lock:
+            former = self.membership()
+            if former is None or (former.etcd, former.id) != (membership.etcd, membership.id):
+                self.end()
+                write_durably(self._told, msgspec.json.encode(membership), 0o600)
+            self.keep_running()
 
     def keep_running(self) -> None:
         """Start the process if it should run and does not. OSError, NodeError."""
-        membership = self.membership()
-        if membership is not None and not self._pids():
-            self._trim_log()
-            self._start(membership)
+        with self._lock:
+            membership = self.membership()
+            if membership is not None and not self._pids():
+                self._trim_log()
+                self._start(membership)
 
     def restart(self) -> None:
-        """Start it anew: only then it reads whom it trusts. OSError, NodeError."""
-        self.stop()
-        self.keep_running()
+        """Restart etcd, which reads its trusted authorities only at startup. Raises OSError or NodeError."""
+        with self._lock:
+            self.stop()
+            self.keep_running()
 
     def go_on_alone(self) -> None:
-        """Have it forget all other members, until it is started anew as ever. OSError, NodeError."""
-        membership = self.membership()
-        if membership is None:
-            raise NodeError("this host has none of the records")
-        self.stop()
-        self._start(membership, "--force-new-cluster")
+        """Restart etcd as a cluster of one member, with its current data. Raises OSError or NodeError."""
+        with self._lock:
+            membership = self.membership()
+            if membership is None or not self._data.exists():
+                raise NodeError(f"this host has no etcd data in {self._data}; recover on another member")
+            self.stop()
+            self._start(membership, "--force-new-cluster")
 
     def _start(self, membership: Membership, *more: str) -> None:
         program = self.program()
         if program is None:
             raise NodeError("this host has no etcd any more (on Debian: apt-get install etcd-server)")
-        with self._log.open("ab") as log:
+        with self._log.open("ab") as output:
             self._process = subprocess.Popen(
                 [program, *self._arguments(membership), *more],
                 stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
+                stdout=output,
+                stderr=output,
                 cwd="/",
                 start_new_session=True,
                 env={"ETCD_UNSUPPORTED_ARCH": "arm64"},  # version 3.4 wants to hear it there
             )
 
     def end(self) -> None:
-        """Stop being a member: nothing is left of it. OSError."""
-        self._told.unlink(missing_ok=True)
-        self.stop()
-        shutil.rmtree(self._data, ignore_errors=True)
+        """Stop being a member. The data is moved aside, because it may be the last copy. Raises OSError."""
+        with self._lock:
+            self._told.unlink(missing_ok=True)
+            self.stop()
+            set_aside(self._data, "this host is no longer a member of that etcd cluster")
 
     def _trim_log(self) -> None:
         if self._log.exists() and self._log.stat().st_size > LOG_BYTES_MAX:

@@ -5,7 +5,6 @@ The record may be in an etcd that this host is a member of, so the member runs b
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import trio
@@ -13,6 +12,7 @@ import trio
 from node import logs
 from node.config.agent import AgentConfig
 from node.errors import NodeError
+from node.host.set_aside import is_set_aside
 from node.protection.etcd_process import EtcdProcess
 from node.protection.place import RecordPlace
 
@@ -45,9 +45,14 @@ class OwnPart:
         keys = self._config.cluster_keys()
         return write_certificates(self._folder, keys.keys, self._address) if keys else False
 
+    def repair(self) -> None:
+        """Rebuild a damaged or missing membership file. This call blocks. Raises OSError."""
+        self.process.repair(self.place.now)
+
     def start(self) -> None:
         """Have this host's member run, if it has one. Where it can't, others have the records, too. Blocks."""
         try:
+            self.repair()
             if self.process.membership() is None and not self.place.now.etcd:
                 return
             if self.certify():
@@ -60,6 +65,7 @@ class OwnPart:
     async def go_on_alone(self) -> None:
         """After the loss of most members for good: go on with what this host's has. OSError, NodeError."""
         log.warning("the protected ledger goes on with this host's records alone")
+        await trio.to_thread.run_sync(self.repair)
         for begin in (self.process.go_on_alone, self.process.restart):
             await trio.to_thread.run_sync(begin)
             await self.place.until_it_serves(self.process.client_url)
@@ -70,9 +76,14 @@ class OwnPart:
         await self.place.learn(self.place.now.of_one(self._config.node_name))
 
     def forget(self) -> None:
-        """Leave nothing of it, for a host that goes to another cluster. Blocks; OSError."""
+        """Leave the etcd cluster before joining another cluster. Only data that was moved aside remains.
+
+        This call blocks. Raises OSError.
+        """
         self.process.end()
-        shutil.rmtree(self._folder, ignore_errors=True)
+        for path in self._folder.glob("*"):
+            if not is_set_aside(path):
+                path.unlink()
 
     def obstacle(self) -> str:
         """Return why this host can't be a member, "" if it can."""

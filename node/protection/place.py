@@ -65,6 +65,7 @@ class RecordPlace:
         self._certify = certify
         self._path = folder / "place"
         self._changed = trio.Event()
+        self._writing = trio.Lock()
         self._clients: WeakSet[EtcdGateway] = WeakSet()
         self.now = Place()
         self.settled_in: str | None = None
@@ -131,10 +132,11 @@ class RecordPlace:
         """Take a newer place, from another node or made here; it is written down first. OSError."""
         if place <= self.now:
             return False
-        await trio.to_thread.run_sync(self._write, place)
-        if place <= self.now:
-            return False
-        former, self.now = self.now, place
+        async with self._writing:
+            if place <= self.now:
+                return False
+            await trio.to_thread.run_sync(self._write, place)
+            former, self.now = self.now, place
         if place.etcd == former.etcd:
             self.refresh()
         self._wake()

@@ -42,6 +42,12 @@ log = logs.get("protection")
 _decode = msgspec.msgpack.Decoder(Membership).decode
 
 
+def start_failure(hosts: Sequence[str], error: BaseException) -> str:
+    """Return the message for an etcd cluster that did not start. A timeout has no text of its own."""
+    reason = str(error) or f"no response within {BEGINS_S:g} s; see etcd/log in the data directory of each host"
+    return f"etcd does not start on {', '.join(hosts)}: {reason}"
+
+
 class Protection:
     """One node's part. `run` has to run beside the gossip."""
 
@@ -101,6 +107,7 @@ class Protection:
     # --- this host's member
 
     async def _look_after(self) -> None:
+        await trio.to_thread.run_sync(self._own.repair)
         membership, state = self._process.membership(), None
         try:
             if membership is not None and await self._is_over(membership):
@@ -303,7 +310,7 @@ class Protection:
                 for name in founders:
                     await self._take_back(name, etcd)
             if isinstance(error, PeerError | trio.TooSlowError):
-                raise NotNow(f"etcd does not start on {', '.join(founders)}: {error or 'no answer in time'}") from None
+                raise NotNow(start_failure(founders, error)) from None
             raise
         log.info("homes' records move into an etcd of the cluster's hosts", members=" ".join(founders))
 

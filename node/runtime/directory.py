@@ -227,14 +227,16 @@ def removed_name(name: str) -> str:
 
 
 def all_directories(root: Path) -> list[ContainerDirectory]:
-    """Return every container's directory below the root, by name, and finish interrupted removals."""
-    directories = []
-    for entry in sorted(root.iterdir()):
+    """Return every container's directory below the root, sorted by name."""
+    entries = (entry for entry in sorted(root.iterdir()) if not entry.name.startswith("."))
+    return [ContainerDirectory(entry) for entry in entries if entry.is_dir()]
+
+
+def finish_removals(root: Path) -> None:
+    """Delete the directories below the root whose removal was interrupted."""
+    for entry in root.iterdir():
         if entry.name.endswith(REMOVED):
             shutil.rmtree(entry, ignore_errors=True)
-        elif entry.is_dir() and not entry.name.startswith("."):
-            directories.append(ContainerDirectory(entry))
-    return directories
 
 
 def exit_of(fields: dict[str, str]) -> Exit:

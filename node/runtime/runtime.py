@@ -27,7 +27,7 @@ import trio
 from node.host.cgroups import Demand
 from node.host.inventory import Pressure
 from node.runtime import logs, supervisor
-from node.runtime.directory import ContainerDirectory, all_directories, removed_name
+from node.runtime.directory import ContainerDirectory, all_directories, finish_removals, removed_name
 from node.runtime.directory_pool import DirectoryPool
 from node.runtime.errors import (
     ContainerError,
@@ -370,6 +370,7 @@ class Runtime(ABC):
 
     def _recover(self) -> list[Recovered]:
         self._spares.remove_all()
+        finish_removals(self._root)
         containers = [self._settle(directory) for directory in all_directories(self._root)]
         self._running = {container.name for container in containers if container.running}
         return containers
@@ -497,6 +498,7 @@ class Runtime(ABC):
             for directory in all_directories(self._root):
                 nursery.start_soon(self.remove, directory.name)
         self._spares.remove_all()
+        finish_removals(self._root)
         self.workers.purge()
         self._root.rmdir()
 

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from node.runtime.directory import all_directories
+from node.runtime.directory import all_directories, finish_removals
 from node.runtime.protocol import Exit
 from node.runtime.range_directory import RangeDirectory
 from node.runtime.spec import ContainerSpec
@@ -25,6 +25,7 @@ class Workers(ABC):
         self.containers, self.program = containers, program
         self._root = containers.with_name("ranges")
         self._root.mkdir(mode=0o700, exist_ok=True)
+        finish_removals(self._root)
 
     def directory(self, name: str) -> RangeDirectory:
         return RangeDirectory(self._root / name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+import threading
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from node.http.trust import trusting
 from node.ledger.protocol import LedgerError
 from node.protection.certificates import write_certificates
 from node.protection.place import AUTHORITIES, OWN, Place, RecordPlace
+from node.protection.protection import start_failure
 
 MEMBERS = {"n1": "http://127.0.0.1:1"}
 
@@ -82,3 +84,19 @@ def verifies(shown: Path, trusted: Path) -> bool:
         except ssl.SSLCertVerificationError:
             return False
     return True
+
+
+async def test_concurrent_updates_leave_the_newest_location_on_disk(tmp_path: Path) -> None:
+    first_may_finish = threading.Event()
+    place = RecordPlace(tmp_path, certify=first_may_finish.wait)  # only a location with an etcd needs certificates
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(place.learn, Place(1, "e1"))
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.start_soon(place.learn, Place(2))
+        await trio.testing.wait_all_tasks_blocked(0.1)
+        first_may_finish.set()
+    assert place.now == RecordPlace(tmp_path).now == Place(2)
+
+
+def test_etcd_start_timeout_has_a_reason() -> None:
+    assert "on n1: no response within 60 s" in start_failure(["n1"], trio.TooSlowError())
