@@ -49,7 +49,7 @@ def test_attempts_and_tries_never_fall_and_an_end_stays(steps):
         try:
             record = advance(record, step, node="n1")
         except IllegalTransition:
-            assert record is before
+            assert step not in TRANSITIONS[phase_of(before)]
             continue
         assert not before.state.final
         assert record.attempt == before.attempt + (step is Step.ASK)

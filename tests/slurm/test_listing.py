@@ -112,7 +112,7 @@ def test_widths_cut_and_fill_and_doubled_signs_are_none() -> None:
 def test_a_column_that_there_is_not_is_told_of_and_left_out(capsys: pytest.CaptureFixture[str]) -> None:
     (field,) = by_names("Colour,JobID", BY_NAME)
     assert field.column.header == "JOBID"
-    assert texts("%i%e%G", job()) == texts("%i%e%G", job())
+    assert list(table([field], lines(job()), header=False)) == ["1001".ljust(20)]
     assert "Invalid job format specification: Colour" in capsys.readouterr().err
 
 
