@@ -14,7 +14,7 @@ import sys
 import time
 from typing import Any, TextIO
 
-from node.plain_text import without_tokens
+from node.plain_text import without_controls, without_tokens
 
 VALUE_LENGTH_MAX = 2_000
 
@@ -95,7 +95,8 @@ class HumanLines(logging.Formatter):
         clock = time.strftime("%H:%M:%S", time.localtime(record.created)) + f".{int(record.msecs):03d}"
         line = f"{clock} {record.levelname[0]} {_name(record)}: {_printable(_cut(record.getMessage()))}{fields}"
         if record.exc_info:
-            line += "\n    " + without_tokens(self.formatException(record.exc_info)).replace("\n", "\n    ")
+            traceback = without_controls(without_tokens(self.formatException(record.exc_info)))
+            line += "\n    " + traceback.replace("\n", "\n    ")
         return line
 
 

@@ -7,6 +7,8 @@ import re
 TOKEN_PREFIX = "fof1"  # noqa: S105 (what every token begins with, and so no secret)
 _TOKEN = re.compile(rf"{TOKEN_PREFIX}\.[\w.=+/%-]*")
 HIDDEN = "(a token)"
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+"""C0 and C1 controls except tab and newline, line and paragraph separators, and bidirectional controls."""
 
 
 def without_tokens(text: str) -> str:
@@ -19,3 +21,11 @@ def printable(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
+
+
+def without_controls(text: str) -> str:
+    """Escape the characters that move a terminal's cursor, change its state or reorder a line.
+
+    Newlines and tabs are unchanged, so this suits whole documents. Use `printable` for a value within a line.
+    """
+    return _CONTROL.sub(lambda match: repr(match[0])[1:-1], text)

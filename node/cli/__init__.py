@@ -5,6 +5,7 @@
     quick.py      the few commands that are asked all the time, started in half the time
     connect.py    which cluster is meant, and how to reach it
     output.py     tables, amounts and JSON on a terminal or in a pipe
+    streams.py    escapes control characters in everything that is printed
     commands/     one module a command or family, imported only when it is used
 
 A command that is polled by scripts must start fast, so that modules at this level import only the standard library and

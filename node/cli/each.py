@@ -10,6 +10,7 @@ import click
 
 from node.cli.exit_codes import TASK_FAILED
 from node.errors import ApiProblem
+from node.plain_text import printable
 
 UNKNOWN_CALLER, CONFLICT = 401, 409
 T = TypeVar("T")
@@ -31,7 +32,7 @@ def for_each(things: Iterable[T], act: Callable[[T], object]) -> None:
             if first is None and problem.status != CONFLICT:
                 first = problem
             else:
-                print(f"fofoca: {problem}", file=sys.stderr)
+                print(f"fofoca: {printable(str(problem))}", file=sys.stderr)
             failed = True
     if first is not None:
         raise first

@@ -12,6 +12,7 @@ from typing import NoReturn
 from node.cli import exit_codes
 from node.cli.encoding import print_any_text
 from node.cli.exit_codes import CommandError
+from node.cli.streams import EscapedOutput
 from node.client.json_body import is_text, readable
 from node.errors import AgentUnreachable, ApiProblem, NodeError
 from node.plain_text import printable, without_tokens
@@ -26,7 +27,8 @@ def run(words: list[str], command: Command) -> NoReturn:
     _open_closed_streams()
     print_any_text()
     try:
-        code = _guarded(words, command)
+        with EscapedOutput():
+            code = _guarded(words, command)
         sys.stdout.flush()
     except OSError as error:
         # The interpreter's flush at exit must not fail.

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from node.cli.exit_codes import CommandError
+from node.cli.streams import verbatim
 from node.plain_text import printable
 
 _COLOURS = {
@@ -101,7 +102,7 @@ def coloured(cell: str) -> str:
     colour = _COLOURS.get(cell.strip())
     if colour is None or not sys.stdout.isatty() or os.environ.get("NO_COLOR"):
         return cell
-    return f"\x1b[{colour}m{cell}\x1b[0m"
+    return verbatim(f"\x1b[{colour}m{cell}\x1b[0m")
 
 
 def cores(milli: int) -> str:
@@ -166,4 +167,4 @@ def print_warnings(told: dict[str, Any]) -> None:
     """Print a node's warnings about a job or a service on stderr, after all that was printed before."""
     for text in told.get("warnings", ()):
         sys.stdout.flush()
-        print(f"fofoca: warning: {text}", file=sys.stderr)
+        print(f"fofoca: warning: {printable(text)}", file=sys.stderr)

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 
 from node.cli import output
+from node.cli.streams import verbatim
+from node.plain_text import printable
 
 STEP_BYTES = 4 << 20
 END = " ..."
@@ -24,9 +26,14 @@ def progress_line(slow_s: float = 0.0) -> Iterator[Callable[[str], None]]:
             yield tell
         return
     try:
-        yield lambda text: print(f"\r\x1b[K{_fitting(text)}{END}", end="", file=sys.stderr, flush=True)
+        yield lambda text: replace_line(f"{_fitting(printable(text))}{END}")
     finally:
-        print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+        replace_line("")
+
+
+def replace_line(text: str) -> None:
+    """Overwrite the terminal's current line, on stderr."""
+    print(verbatim("\r\x1b[K", sys.stderr) + text, end="", file=sys.stderr, flush=True)
 
 
 @contextmanager
@@ -38,7 +45,7 @@ def _slow_steps(every_s: float) -> Iterator[Callable[[str], None]]:
         while not over.wait(every_s):
             if latest[0] != told:
                 told = latest[0]
-                print(f"{told}{END}", file=sys.stderr, flush=True)
+                print(f"{printable(told)}{END}", file=sys.stderr, flush=True)
 
     teller = threading.Thread(target=tell, daemon=True)
     teller.start()

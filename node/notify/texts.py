@@ -9,6 +9,7 @@ from typing import Any
 
 from node.notation.quantities import format_elapsed
 from node.notify.advice import advice, use_of
+from node.plain_text import printable
 from scheduler.model.spec.notify import Occasion
 from scheduler.model.wording import first_of, format_duration, format_size
 
@@ -49,5 +50,5 @@ def lines(job: Mapping[str, Any]) -> list[str]:
 def document(occasion: Occasion, job: Mapping[str, Any], cluster: str) -> bytes:
     """Return what a URL gets; `text` is what chat rooms show, which takes `<` and `&` for its own signs (Slack's
     "Formatting text for app surfaces": these three are escaped, and nothing else)."""
-    said = escape("\n".join([subject(occasion, job), *lines(job)]), quote=False)
+    said = escape("\n".join(map(printable, [subject(occasion, job), *lines(job)])), quote=False)
     return json.dumps({"text": said, "occasion": occasion, "cluster": cluster, "job": dict(job)}).encode()

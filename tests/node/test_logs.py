@@ -46,6 +46,15 @@ def test_nothing_from_outside_can_forge_a_line(written, style):
     assert "\x1b" not in stream.getvalue()
 
 
+def test_control_characters_in_a_traceback_are_escaped(written):
+    stream = written(style="text")
+    try:
+        raise ValueError("bad name \x1b[2J\u202e")  # noqa: TRY301
+    except ValueError:
+        logs.get("api").exception("request failed")
+    assert "bad name \\x1b[2J\\u202e" in stream.getvalue()
+
+
 def test_a_line_has_a_bound(written):
     stream = written(style="text")
     logs.get("api").info("x" * 100_000, name="y" * 100_000)

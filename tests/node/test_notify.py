@@ -355,3 +355,8 @@ def test_what_chat_rooms_show_has_their_own_signs_escaped():
     chat_message = json.loads(document(Occasion.BEGIN, job, "lab"))
     assert "Name=&lt;!here&gt; &amp; co Began" in chat_message["text"]
     assert chat_message["job"]["name"] == "<!here> & co"
+
+
+def test_control_characters_in_a_chat_message_are_escaped():
+    job = {"id": 1, "asked": {"title": "fit\nforged\u202e"}, "submitted_unix_s": 0, "listed": []}
+    assert "Name=fit\\nforged\\u202e Began" in json.loads(document(Occasion.BEGIN, job, "lab"))["text"]

@@ -11,6 +11,7 @@ import click
 from node.cli import connect, output
 from node.client.api_client import Agents
 from node.errors import ApiProblem
+from node.plain_text import printable
 
 WORTH = 0.1
 """Changes of less than a tenth of what is asked for are not worth it."""
@@ -99,6 +100,6 @@ def _apply(agents: Agents, rows: list[dict[str, Any]], out: TextIO) -> None:
         try:
             agents.patch(path, {**body, "name": service} if service else body)
         except ApiProblem as problem:
-            print(f"fofoca: {name}: {problem}", file=sys.stderr)
+            print(f"fofoca: {name}: {printable(str(problem))}", file=sys.stderr)
         else:
             print(f"{name}: changed", file=out)

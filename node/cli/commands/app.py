@@ -9,6 +9,7 @@ import click
 
 from node.cli import connect, output
 from node.cli.exit_codes import CommandError
+from node.plain_text import printable
 
 APPLICATIONS = output.table(
     APPLICATION="name", OPTIONS=lambda each: _options(each["options"]), IMAGE="image", ABOUT="about"
@@ -44,7 +45,7 @@ def show_app(name: str) -> Any:
 def _print_application(application: dict[str, Any]) -> None:
     for field, value in application.items():
         if text := _text(field, value):
-            print(f"{field + ':':<17}{text}")
+            print(f"{field + ':':<17}{printable(text)}")
 
 
 @app.command("check", short_help="Check a catalogue's file.")

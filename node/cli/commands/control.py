@@ -123,7 +123,7 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
         for node in left:
             why = node.get("trouble") if node["state"] == "alive" else f"its state is {node['state']}"
             if why and told.get(node["name"]) != why:
-                print(f"fofoca: {node['name']}: {why}", file=sys.stderr)
+                print(f"fofoca: {node['name']}: {printable(why)}", file=sys.stderr)
                 told[node["name"]] = why
         time.sleep(LOOK_INTERVAL_S)
 
@@ -131,7 +131,7 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
 def _order(agents: Agents, names: tuple[str, ...], order: str, **query: float | None) -> None:
     def give(name: str) -> None:
         for warning in agents.post(f"/v1/nodes/{name}/{order}", {}, **query).json().get("warnings", ()):
-            print(f"fofoca: {name}: {warning}", file=sys.stderr)
+            print(f"fofoca: {name}: {printable(warning)}", file=sys.stderr)
 
     for_each(names, give)
 

@@ -19,6 +19,7 @@ from node.cli.exec_session import ExecSession
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.client.api_client import Agents
 from node.errors import ClientError
+from node.plain_text import printable
 from scheduler.model.wording import first_of
 
 BLOCK_BYTES = 64 * 1024
@@ -129,7 +130,7 @@ def _get(session: ExecSession, target: str) -> None:
         raise CommandError(f"{target}: {unpacking.failed}", TASK_FAILED)
     if unpacking.left_out:
         links = first_of(unpacking.left_out, 1)
-        click.echo(f"fofoca: left out, for it would lead out of the copy: the link {links}", err=True)
+        click.echo(f"fofoca: left out, for it would lead out of the copy: the link {printable(links)}", err=True)
 
 
 class Unpacking(threading.Thread):

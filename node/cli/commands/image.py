@@ -76,7 +76,7 @@ def import_busybox(agents: Agents) -> dict[str, Any]:
 def _noted(image: dict[str, Any]) -> dict[str, Any]:
     """Tell on stderr what was not taken over as it was."""
     for note in image.get("notes", ()):
-        print(f"note: {note}", file=sys.stderr)
+        print(f"note: {printable(note)}", file=sys.stderr)
     return image
 
 
@@ -105,7 +105,7 @@ def build(name: str, suite: str, include: tuple[str, ...], variant: str | None) 
     chunks = connect.agents().post_stream(f"/v1/images/{quote(name, safe=':')}/build", order, IMPORT_TIMEOUT_S)
     for line in map(json.loads, lines_of(chunks)):
         if "progress" in line:
-            print(line["progress"], file=sys.stderr, flush=True)
+            print(printable(line["progress"]), file=sys.stderr, flush=True)
         elif "problem" in line:
             raise CommandError(f"{name} was not built: {line['problem'].get('detail')}", TASK_FAILED)
         else:
@@ -149,7 +149,7 @@ def _print_image(images: list[dict[str, Any]]) -> None:
     for each in images:
         print(f"{_reference(each)}  {each['digest']}  {show.size(each['size_bytes'])}")
     for key, value in images[0]["config"].items():
-        print(f"  {key}: {printable(_plain(value))}")
+        print(f"  {printable(key)}: {printable(_plain(value))}")
     show.print_table(
         ["NODE", "STATE", "AGE", "LAST USED", "USED BY"], [_copy_row(each) for each in images[0]["copies"]]
     )

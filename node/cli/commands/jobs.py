@@ -66,7 +66,7 @@ def _asked(asked: dict[str, Any]) -> str:
     own = f"the script {asked.get('file', '')}".strip() if asked.get("directory") else "the image's own command"
     runs = printable(shlex.join(asked.get("command", ())) or own)
     image = asked.get("image", "")
-    where = " on the node's own software" if image == HOST_IMAGE else f" in {image}" if image else ""
+    where = " on the node's own software" if image == HOST_IMAGE else f" in {printable(image)}" if image else ""
     amounts = [format_amount(name, asked.get(field, 0)) for name, field in AMOUNTS]
     more = [f"{count} {name}" for name, count in asked.get("extra", {}).items()]
     return f"It runs {runs}{where}; a task asks for {', '.join([*amounts, *more])}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +14,7 @@ from node.cli import connect, output
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import NODE
 from node.cli.progress import progress_line
+from node.cli.streams import unfiltered
 from node.errors import InvalidConfig
 from node.host.public_programs import PROGRAMS_FOLDER, is_public
 from node.notation.quantities import parse_cpu, parse_size
@@ -251,7 +252,8 @@ def demo(runtime: str) -> None:
     """Three nodes share work, lose an agent, lose a host, and leave no trace."""
     from node.lab import demo as tour
 
-    tour.run(runtime)
+    with redirect_stdout(unfiltered(sys.stdout)):  # the tour draws on the terminal, and shows only its own jobs
+        tour.run(runtime)
 
 
 def description(running: Lab) -> str:

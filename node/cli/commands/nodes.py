@@ -16,6 +16,7 @@ from node.cli import connect, output
 from node.cli.commands.protection import more_to_lose
 from node.cli.job_list import ASKS, asks
 from node.cli.names import NODE
+from node.cli.streams import verbatim
 from node.client.api_client import Agents
 from node.errors import ApiProblem, ClientError
 from scheduler.core.clock import format_time
@@ -239,7 +240,7 @@ def _once_or_again(watch: bool, print_table: Callable[[], None]) -> None:
         return
     while True:
         if sys.stdout.isatty():
-            sys.stdout.write("\x1b[H\x1b[2J")
+            sys.stdout.write(verbatim("\x1b[H\x1b[2J"))
         print_table()
         sys.stdout.flush()
         time.sleep(WATCH_INTERVAL_S)

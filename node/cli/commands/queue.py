@@ -14,7 +14,9 @@ import click
 from node.cli import connect, output
 from node.cli.commands.nodes import print_nodes
 from node.cli.job_list import ASKS, asks
+from node.cli.streams import unfiltered
 from node.client.api_client import Agents
+from node.plain_text import without_controls
 
 LOOK_INTERVAL_S = 1.0
 SHOWN_IN_TOP = 15
@@ -113,12 +115,12 @@ def _live(print_once: Callable[[], None]) -> None:
     from rich.live import Live
     from rich.text import Text
 
-    with Live(console=Console(), screen=True, auto_refresh=False) as live:
+    with Live(console=Console(file=unfiltered(sys.stdout)), screen=True, auto_refresh=False) as live:
         while True:
             text = io.StringIO()
             with redirect_stdout(text):
                 print_once()
-            live.update(Text(text.getvalue()), refresh=True)
+            live.update(Text(without_controls(text.getvalue())), refresh=True)
             time.sleep(LOOK_INTERVAL_S)
 
 

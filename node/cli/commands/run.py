@@ -23,6 +23,7 @@ from node.cli.task_pages import whole_job, with_all_tasks
 from node.client.api_client import Agents
 from node.errors import AgentUnreachable, ApiProblem
 from node.notation.job_syntax import job_name
+from node.plain_text import printable
 
 WAITS_SAID_AFTER_S = 1.0
 PROGRESS_S = 3.0
@@ -125,7 +126,7 @@ def _tell_why_it_waits(agents: Agents, job_id: int) -> dict[str, Any] | None:
         doing = next(filter(None, (task.get("doing") for task in explained["tasks"])), "")
         if (text := doing or said or explained["summary"]) != said:
             does = "waits" if explained["pending_tasks"] else "starts"
-            print(f"fofoca: job {job_id} {does}: {text}", file=sys.stderr)
+            print(f"fofoca: job {job_id} {does}: {printable(text)}", file=sys.stderr)
         if explained["pending_tasks"] or not sys.stderr.isatty():
             return None
         said = text

@@ -12,6 +12,7 @@ from node.cli import connect, job_body, output
 from node.cli.each import for_each
 from node.cli.names import SCHEDULE
 from node.notation.timezone import own_timezone
+from node.plain_text import printable
 
 name_argument = click.argument("name", type=SCHEDULE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
@@ -109,7 +110,7 @@ def create(
 def summary(told: dict[str, Any]) -> str:
     """Return a line about a schedule."""
     following = "paused" if told["paused"] else f"next at {moment(told['next_unix_s'])}"
-    doing = f"; {told['doing']}" if told["doing"] else ""
+    doing = f"; {printable(told['doing'])}" if told["doing"] else ""
     return f"{told['name']}: every {told['every']} ({told['timezone']}), {following}{doing}"
 
 

@@ -309,7 +309,7 @@ _print_instances = output.table(
 
 
 def _print_service(status: dict[str, Any]) -> None:
-    print(_summary(status))
+    print(printable(_summary(status)))
     if status.get("address"):  # a node of an earlier version doesn't tell
         print(f"address: {status['address']} (inside the cluster only: for its containers and programs on nodes)")
     if given_up := _given_up(status):
@@ -381,20 +381,20 @@ def plan_text(plan: dict[str, Any]) -> str:
         lines.append(f"start {plan['starts']} of version {plan['version']}")
     if plan["doing"]:
         lines.append(plan["doing"])
-    return "\n".join(lines) or "nothing would change"
+    return "\n".join(map(printable, lines)) or "nothing would change"
 
 
 def _wait_and_tell(
     agents: Agents, name: str, owner: str | None, status: dict[str, Any], *, detach: bool = False, as_json: bool = False
 ) -> None:
     if detach:
-        output.print_json(status) if as_json else print(_summary(status))
+        output.print_json(status) if as_json else print(printable(_summary(status)))
     else:
         _tell(_follow(agents, name, owner, status), status["version"], as_json=as_json)
 
 
 def _tell(status: dict[str, Any], wanted: int, *, as_json: bool = False) -> None:
-    output.print_json(status) if as_json else print(_summary(status))
+    output.print_json(status) if as_json else print(printable(_summary(status)))
     if status["version"] != wanted:
         raise CommandError(_why_not(status, wanted), TASK_FAILED)
     if why := _unhealthy(status):
@@ -413,7 +413,7 @@ def _follow(agents: Agents, name: str, owner: str | None, status: dict[str, Any]
     while not _is_settled(status, wanted):
         if status["doing"] and status["doing"] != said:
             said = status["doing"]
-            print(f"fofoca: {name}: {said}", file=sys.stderr, flush=True)
+            print(f"fofoca: {name}: {printable(said)}", file=sys.stderr, flush=True)
         if status["version"] != wanted:
             back_s = back_s or time.monotonic()
             if time.monotonic() - back_s > BACK_S_MAX:

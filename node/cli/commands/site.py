@@ -11,6 +11,7 @@ import click
 from node.cli import connect, output
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import SITE
+from node.plain_text import printable
 
 if TYPE_CHECKING:
     from node.client.api_client import Agents
@@ -58,7 +59,7 @@ def _print_site(status: dict[str, Any]) -> None:
     texts = {name: ", ".join(value) if isinstance(value, list) else value for name, value in status.items()}
     shown = {name: text for name, text in texts.items() if text not in ("", None, 0.0) or name == "open"}
     for name, text in shown.items():
-        print(f"{name + ':':<{max(map(len, shown)) + 2}}{text}")
+        print(f"{name + ':':<{max(map(len, shown)) + 2}}{printable(str(text))}")
 
 
 @site.command("wake", short_help="Start or thaw sites.")

@@ -108,7 +108,7 @@ def ending(job: dict[str, Any]) -> str:
     wrong = [task for task in job.get("tasks", []) if task["state"] != "succeeded"]
     parts = [_task(task) for task in wrong[:FAILED_TASKS_SHOWN]]
     if not parts and (last := job.get("last_failure")):  # of a task that is not on the first page
-        parts = [f"task {last['task']} on {last['node']}: {last['reason']}"]
+        parts = [f"task {last['task']} on {last['node']}: {printable(last['reason'])}"]
     count = sum(count for state, count in job.get("counts", {}).items() if state != "succeeded") or len(wrong)
     if count > len(parts):
         parts.append(f"and {count - len(parts)} more")

@@ -12,6 +12,7 @@ from typing import Any
 
 from node.cli import output
 from node.cli.exit_codes import CommandError
+from node.cli.progress import replace_line
 
 REFRESH_S = 0.1
 
@@ -48,8 +49,7 @@ def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
         now = time.monotonic()
         if shows and now - shown >= REFRESH_S:
             shown = now
-            sys.stderr.write("\r" + _progress(title, done, total, now - began, virtual_s) + "\x1b[K")
-            sys.stderr.flush()
+            replace_line(_progress(title, done, total, now - began, virtual_s))
         return not stopped
 
     try:
@@ -57,7 +57,7 @@ def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
     finally:
         signal.signal(signal.SIGINT, before)
         if shown > began:
-            sys.stderr.write("\r\x1b[K")
+            replace_line("")
 
 
 def counting(total: int, done: int = 0) -> Callable[[], None]:
@@ -70,8 +70,7 @@ def counting(total: int, done: int = 0) -> Callable[[], None]:
         if sys.stderr.isatty():
             left_s = (time.monotonic() - began) / (done - first) * (total - done)
             bar = output.bar(done / total, 20)
-            sys.stderr.write(f"\r{bar} {done} of {total}  ETA {left_s:.0f}s\x1b[K" + ("\n" if done == total else ""))
-            sys.stderr.flush()
+            replace_line(f"{bar} {done} of {total}  ETA {left_s:.0f}s" + ("\n" if done == total else ""))
 
     return told
 

@@ -9,6 +9,7 @@ import click
 
 from node.cli import output
 from node.cli.exit_codes import INTERRUPTED, TASK_FAILED, CommandError
+from node.cli.progress import replace_line
 
 
 @click.command(short_help="Try gossip on many nodes.")
@@ -70,7 +71,7 @@ def world(
             tried += 1
             broken += not result.passed
             if seeds > 1 and sys.stderr.isatty():
-                print(f"\r\x1b[K{tried} of {seeds}, {broken} broken", end="", file=sys.stderr, flush=True)
+                replace_line(f"{tried} of {seeds}, {broken} broken")
             if seeds == 1 or not result.passed:
                 print(format_world(result), flush=True)
                 if shrinks and not result.passed:
@@ -86,5 +87,5 @@ def world(
 
 def _tell(tried: int, seed: int, broken: int) -> None:
     if sys.stderr.isatty():
-        print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+        replace_line("")
     print(f"{tried} seeds from {seed} on: {broken or 'none'} broke a promise", flush=True)

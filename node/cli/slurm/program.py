@@ -12,6 +12,7 @@ from typing import NoReturn
 
 from node.cli.encoding import print_any_text
 from node.cli.slurm.agent import OutOfReach
+from node.cli.streams import EscapedOutput
 from node.errors import InvalidValue, NodeError
 from node.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 from node.slurm.option_parser import HelpAsked, OptionError
@@ -61,6 +62,12 @@ def _restore_locale() -> None:
 
 def run(name: str, arguments: Sequence[str]) -> int:
     """Run one command; return its exit code."""
+    print_any_text()
+    with EscapedOutput():
+        return _run(name, arguments)
+
+
+def _run(name: str, arguments: Sequence[str]) -> int:
     if name not in COMMANDS:
         print(f"fofoca: {name} is none of Slurm's commands here: {', '.join(COMMANDS)}", file=sys.stderr)
         return 2
@@ -70,7 +77,6 @@ def run(name: str, arguments: Sequence[str]) -> int:
     if arguments[:1] in (["--help"], ["--usage"]):
         print(_help(name, arguments[0][2:]))
         return 0
-    print_any_text()
     try:
         code = _command(name)(arguments)
         sys.stdout.flush()

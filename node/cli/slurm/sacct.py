@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any
 
 from node.cli.slurm.agent import Agent, own_name
+from node.cli.streams import print_file, verbatim
 from node.errors import ApiProblem, InvalidValue
 from node.notation.moments import read_moment
 from node.notation.task_ranges import parse_job
@@ -60,7 +61,7 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError(f"error: Invalid units type {parsed.get('units')!r}; one of {', '.join(UNITS)}")
     columns = fields(",".join(named) or usual, unit)
     for text in record_table(columns, shown, parsed):
-        print(text)
+        print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
     return 0
 
 
@@ -76,7 +77,7 @@ def _print_scripts(jobs: Iterable[int]) -> int:
     """Print the scripts of jobs (`-B`)."""
     for job in sorted(jobs):
         title = f"Batch Script for {job}"
-        print(f"{title}\n{'-' * 80}\n{Agent().text(f'/v1/jobs/{job}/script')}")
+        print_file(f"{title}\n{'-' * 80}\n{Agent().text(f'/v1/jobs/{job}/script')}\n")
     return 0
 
 

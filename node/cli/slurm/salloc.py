@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from node.cli import connect
 from node.cli.slurm.allocation import ENDS_WAIT, HOLD, KEEP, NewAllocation, at_once, wanted
 from node.cli.slurm.terminal import ctrl_c_for_others, on_terminal
+from node.cli.streams import verbatim
 from node.slurm.option_parser import Parsed
 from node.slurm.sbatch_options import SALLOC
 from node.slurm.syntax import parse_signal
@@ -31,7 +32,7 @@ def main(arguments: Sequence[str]) -> int:
     made = NewAllocation(agents, nodes, quiet=quiet, kept=not alone, within_s=at_once(parsed))
     _say(f"Granted job allocation {made.job}", quiet)
     if "bell" in parsed and sys.stderr.isatty():
-        sys.stderr.write("\a")
+        sys.stderr.write(verbatim("\a", sys.stderr))
     if alone:
         return 0
     code = 1

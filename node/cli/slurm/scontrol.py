@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from node.cli.slurm.agent import Agent, target
 from node.cli.slurm.scontrol_show import show
+from node.cli.streams import print_file
 from node.errors import ApiProblem, InvalidValue
 from node.notation.host_lists import expand_hosts
 from node.notation.task_ranges import format_ranges, parse_job
@@ -241,7 +242,7 @@ def _write(words: Sequence[str]) -> int:
     text = Agent().text(f"/v1/jobs/{parse_job(words[1])[0]}/script")
     target = words[2] if len(words) > 2 else f"slurm-{words[1]}.sh"
     if target == "-":
-        sys.stdout.write(text)
+        print_file(text)
         return 0
     with open(target, "w", encoding="utf-8") as file:
         file.write(text)

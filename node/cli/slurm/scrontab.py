@@ -12,6 +12,7 @@ from typing import Any
 from urllib.parse import quote
 
 from node.cli.slurm.agent import Agent, own_name
+from node.cli.streams import print_file
 from node.errors import ApiProblem, InvalidValue
 from node.host.login_environment import login_environment
 from node.notation.timezone import own_timezone
@@ -40,7 +41,7 @@ def main(arguments: Sequence[str]) -> int:
         if not installed:
             print(f"no crontab for {user}")
             return 1
-        print("".join(each["source"] for each in installed), end="")
+        print_file("".join(each["source"] for each in installed))
     elif "remove" in parsed:
         _remove(agent, installed, whose)
     elif whose:

@@ -10,6 +10,7 @@ from typing import Any
 
 from node.cli.slurm.agent import Agent
 from node.cli.slurm.heading import print_date
+from node.cli.streams import verbatim
 from node.notation.host_lists import compress_hosts, expand_hosts
 from node.notation.quantities import format_elapsed
 from node.slurm.columns import Field, by_letters, by_names, in_order, table
@@ -79,7 +80,7 @@ def _show(parsed: Parsed) -> None:
     if order := parsed.get("sort") or os.environ.get("SINFO_SORT", ""):
         groups = in_order(groups, order, BY_LETTER, {})
     for text in table(fields, groups, header="noheader" not in parsed):
-        print(text)
+        print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
 
 
 def _show_reservations(settings: Iterable[Mapping[str, Any]], *, header: bool) -> None:

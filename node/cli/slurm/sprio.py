@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from node.cli.slurm.agent import Agent
+from node.cli.streams import verbatim
 from node.notation.task_ranges import parse_job
 from node.slurm.columns import Column, by_letters, in_order, table
 from node.slurm.jobs import Line, lines
@@ -84,5 +85,5 @@ def main(arguments: Sequence[str]) -> int:
     if "sort" in parsed:
         waiting = in_order(waiting, parsed.get("sort"), COLUMNS, {"Y": _age_s, "A": _age_s})
     for text in table(fields, waiting, header="noheader" not in parsed):
-        print(text)
+        print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
     return 0

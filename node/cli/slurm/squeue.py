@@ -10,6 +10,7 @@ from typing import Any
 
 from node.cli.slurm.agent import Agent, lacking, own_name, unknown_users
 from node.cli.slurm.heading import print_date
+from node.cli.streams import verbatim
 from node.errors import InvalidValue
 from node.notation.task_ranges import parse_job
 from node.slurm.choice import Named, by_jobs, filters, is_kept
@@ -82,7 +83,7 @@ def _show(parsed: Parsed) -> int:
         return 0
     print_date(parsed)
     for text in table(fields, shown, header="noheader" not in parsed):
-        print(text)
+        print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
     return 0
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from node.cli.slurm.agent import Agent, own_name
+from node.cli.streams import verbatim
 from node.slurm.associations import associations
 from node.slurm.columns import Column, by_widths, plain, record_table
 from node.slurm.option_parser import Option, Parsed, Value, table_of
@@ -65,7 +66,7 @@ def main(arguments: Sequence[str]) -> int:
     agent, usual = Agent(), LONG if "long" in parsed else DEFAULT
     shares = [row for row in _rows(agent.get("/v1/settings"), agent.get("/v1/usage")) if _keeps(parsed, row)]
     for text in record_table(by_widths(parsed.get("format") or usual, COLUMNS), shares, parsed):
-        print(text)
+        print(verbatim(text))  # values are escaped, and the caller's delimiter may be a control character
     return 0
 
 

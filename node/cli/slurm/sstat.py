@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from node.cli.slurm.agent import Agent
 from node.cli.slurm.sacct import print_fields, steps_asked
+from node.cli.streams import verbatim
 from node.notation.task_ranges import parse_job
 from node.slurm.accounting import fields, records
 from node.slurm.choice import by_jobs, is_meant
@@ -44,5 +45,5 @@ def main(arguments: Sequence[str]) -> int:
         and any(is_meant(record.line, job, ranges) for job, ranges in wanted)
     )
     for text in record_table(columns, steps, parsed):
-        print(text)
+        print(verbatim(text))  # values are escaped, and the caller's delimiter may be a control character
     return 0
