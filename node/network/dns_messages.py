@@ -1,42 +1,48 @@
-"""Parses and writes the few DNS messages that the containers' resolver needs (RFC 1035, 2782). Pure; a malformed
-message gives None.
+"""Parses queries and builds responses for the containers' DNS resolver (RFC 1035, RFC 2782), with dnspython.
 
-Supports no compression in questions, and no message larger than its transport allows: an answer that does not fit into
-a datagram is cut and has the TC flag, so the client asks again over TCP.
+A response that does not fit into its transport has no records and the TC flag, so the client retries over TCP.
+
+dnspython is imported on first use. It would slow down the start of every agent, and many never receive a query.
 """
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache
 from ipaddress import ip_address
+from typing import TYPE_CHECKING
 
 import msgspec
 
-HEADER = struct.Struct("!HHHHHH")
-A, AAAA, SRV, ANY, INTERNET = 1, 28, 33, 255, 1
-NO_ERROR, SERVER_FAILED, NO_NAME, REFUSED = 0, 2, 3, 5
-RESPONSE, AUTHORITATIVE, CUT, RECURSION_AVAILABLE = 0x8000, 0x0400, 0x0200, 0x0080
-COPIED_FLAGS = 0x7900
-"""Opcode and "recursion desired" are copied from the question."""
+if TYPE_CHECKING:
+    from dns.message import Message
+    from dns.name import Name
+    from dns.rdata import Rdata
+    from dns.rrset import RRset
+
+A, AAAA, SRV, ANY = 1, 28, 33, 255
+NO_ERROR, SERVER_FAILED, NO_NAME, NOT_IMPLEMENTED, REFUSED = 0, 2, 3, 4, 5
 TTL_S = 5
 DATAGRAM_BYTES_MAX = 512
-NAME_BYTES_MAX = 255
+HEADER_BYTES = 12
+RECORD_BYTES_MIN = 16
+"""The size of an A record with a compressed name."""
+CACHED_ADDRESSES = 8192
 
 
 class Question(msgspec.Struct, frozen=True):
-    """One question; the name in small letters without the last dot."""
+    """A parsed query with exactly one question."""
 
-    id: int
-    flags: int
     name: str
+    """In lower case, without the final dot."""
     kind: int
-    raw: bytes
-    """The question's own bytes, which every answer repeats."""
+    """The record type."""
+    query: Message
 
 
 class Target(msgspec.Struct, frozen=True):
-    """The name at which an instance of a service takes connections, its port and its addresses."""
+    """The host name, port and addresses of one service instance in an SRV response."""
 
     name: str
     port: int
@@ -44,24 +50,26 @@ class Target(msgspec.Struct, frozen=True):
 
 
 def parse(message: bytes) -> Question | None:
-    if len(message) < HEADER.size:
+    """Parse a query. Return None unless it is well-formed and has one question of class IN."""
+    from dns import exception, flags, rdataclass
+    from dns.message import from_wire
+
+    if message[4:6] != b"\0\1":  # Checked first, because parsing thousands of questions would block the agent.
         return None
-    id_, flags, questions, *_ = HEADER.unpack_from(message)
-    if flags & RESPONSE or questions != 1:
+    try:
+        query = from_wire(message, question_only=True)
+    except exception.DNSException:
         return None
-    labels, at = [], HEADER.size
-    while at < len(message) and message[at]:
-        end = at + 1 + message[at]
-        if message[at] > 63 or end > len(message) or end - HEADER.size > NAME_BYTES_MAX:
-            return None
-        labels.append(message[at + 1 : end].decode("ascii", "replace").lower())
-        at = end
-    if at + 5 > len(message):
+    (question,) = query.question
+    if query.flags & flags.QR or question.rdclass != rdataclass.IN:
         return None
-    kind, class_ = struct.unpack_from("!HH", message, at + 1)
-    if class_ != INTERNET:
-        return None
-    return Question(id_, flags, ".".join(labels), kind, message[HEADER.size : at + 5])
+    name = b".".join(question.name.labels[:-1]).decode("ascii", "replace").lower()
+    return Question(name, question.rdtype, query)
+
+
+def is_server_failure(response: bytes) -> bool:
+    """Return whether another server should be tried after this response, as glibc and musl would."""
+    return len(response) < HEADER_BYTES or response[3] & 0xF in (SERVER_FAILED, NOT_IMPLEMENTED, REFUSED)
 
 
 def answer(
@@ -71,43 +79,72 @@ def answer(
     bytes_max: int = DATAGRAM_BYTES_MAX,
     ttl_s: int = TTL_S,
 ) -> bytes:
-    """Return the answer; of the addresses those of the kind that was asked for, all or none of them."""
-    pointer = struct.pack("!H", 0xC000 | HEADER.size)
-    records = [
-        record for address in addresses if (record := _address(pointer, address, ttl_s, question.kind)) is not None
-    ]
-    return _message(question, code, records, [], bytes_max)
+    """Build a response with the addresses of the requested record type, in the given order."""
+    wanted = [each for each in addresses if question.kind in (ANY, AAAA if ":" in each else A)]
+    if len(wanted) * RECORD_BYTES_MIN > bytes_max:  # Avoids building thousands of records that cannot be sent.
+        return _render(question, code, bytes_max, truncated=True)
+    return _render(question, code, bytes_max, _address_sets(question.query.question[0].name, wanted, ttl_s))
 
 
 def answer_targets(
     question: Question, targets: Sequence[Target], bytes_max: int = DATAGRAM_BYTES_MAX, ttl_s: int = TTL_S
 ) -> bytes:
-    """Return an answer of type SRV, with targets of equal weight. Their addresses are added as far as there is room."""
-    pointer = struct.pack("!H", 0xC000 | HEADER.size)
-    records, more = [], []
-    for each in targets:
-        name = b"".join(bytes([len(label)]) + label.encode() for label in each.name.split(".")) + b"\0"
-        records.append(_record(pointer, SRV, ttl_s, struct.pack("!HHH", 0, 1, each.port) + name))
-        more += [record for address in each.addresses if (record := _address(name, address, ttl_s)) is not None]
-    return _message(question, NO_ERROR, records, more, bytes_max)
+    """Build an SRV response with targets of equal weight, and with as many of their addresses as fit."""
+    from dns import exception, name, rdataclass, rdatatype, rrset
+    from dns.rdtypes.IN.SRV import SRV
+
+    records = rrset.RRset(question.query.question[0].name, rdataclass.IN, rdatatype.SRV)
+    additional: list[RRset] = []
+    for target in targets:
+        try:
+            host = name.Name([*target.name.encode().split(b"."), b""])
+        except exception.DNSException:  # The owner's user name is not a valid part of a DNS name.
+            return _render(question, SERVER_FAILED, bytes_max)
+        # The generic form prevents compression of the target, which RFC 2782 forbids and older Go programs reject.
+        records.add(SRV(rdataclass.IN, rdatatype.SRV, 0, 1, target.port, host).to_generic(), ttl_s)
+        additional += _address_sets(host, target.addresses, ttl_s)
+    return _render(question, NO_ERROR, bytes_max, [records] if targets else [], additional)
 
 
-def _address(name: bytes, address: str, ttl_s: int, wanted: int = ANY) -> bytes | None:
-    parsed = ip_address(address)
-    kind = A if parsed.version == 4 else AAAA
-    return _record(name, kind, ttl_s, parsed.packed) if wanted in (kind, ANY) else None
+def _address_sets(name: Name, addresses: Sequence[str], ttl_s: int) -> list[RRset]:
+    from dns import rrset
+
+    families = ([_address_record(each) for each in addresses if (":" in each) == six] for six in (False, True))
+    return [rrset.from_rdata_list(name, ttl_s, records) for records in families if records]
 
 
-def _record(name: bytes, kind: int, ttl_s: int, data: bytes) -> bytes:
-    return name + struct.pack("!HHIH", kind, INTERNET, ttl_s, len(data)) + data
+@lru_cache(CACHED_ADDRESSES)
+def _address_record(address: str) -> Rdata:
+    from dns import rdata, rdataclass, rdatatype
+
+    # The generic form holds packed bytes. dnspython's A and AAAA classes parse the text again for every response.
+    kind = rdatatype.AAAA if ":" in address else rdatatype.A
+    return rdata.GenericRdata(rdataclass.IN, kind, ip_address(address).packed)
 
 
-def _message(question: Question, code: int, records: list[bytes], more: list[bytes], bytes_max: int) -> bytes:
-    flags = RESPONSE | AUTHORITATIVE | RECURSION_AVAILABLE | (question.flags & COPIED_FLAGS) | code
-    room = bytes_max - HEADER.size - len(question.raw) - sum(map(len, records))
-    if room < 0:
-        flags, records, more = flags | CUT, [], []
-    while more and sum(map(len, more)) > room:
-        more = more[:-1]
-    counts = 1, len(records), 0, len(more)
-    return HEADER.pack(question.id, flags, *counts) + question.raw + b"".join((*records, *more))
+def _render(
+    question: Question,
+    code: int,
+    bytes_max: int,
+    answers: Iterable[RRset] = (),
+    additional: Iterable[RRset] = (),
+    *,
+    truncated: bool = False,
+) -> bytes:
+    from dns import exception, flags, opcode, renderer
+
+    query, asked = question.query, question.query.question[0]
+    copied = query.flags & flags.RD | opcode.to_flags(query.opcode())
+    header = flags.QR | flags.AA | flags.RA | copied | (flags.TC if truncated else 0)
+    response = renderer.Renderer(query.id, int(header) | code, bytes_max)
+    response.add_question(asked.name, asked.rdtype, asked.rdclass)
+    try:
+        for each in answers:
+            response.add_rrset(renderer.ANSWER, each, want_shuffle=False)
+    except exception.TooBig:
+        return _render(question, code, bytes_max, truncated=True)
+    with suppress(exception.TooBig):  # Additional records are optional.
+        for each in additional:
+            response.add_rrset(renderer.ADDITIONAL, each, want_shuffle=False)
+    response.write_header()
+    return response.get_wire()

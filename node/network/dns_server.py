@@ -22,27 +22,26 @@ from ipaddress import ip_address
 import trio
 
 from node.network import dns_messages
+from node.network.dns_forwarder import PORT, Forwarder, receive_message, send_message
 from node.network.dns_messages import Question
 from node.network.dns_names import NameQuery, Requester, TaskAddresses, find, is_ours, parse, parse_service
 from node.network.search_domains import RESOLV_CONF
 from node.network.service_names import ServiceNames
 from node.network.shares import Shares
 
-PORT = 53
 OTHER_PORTS = range(61_053, 61_063)
 """Where a program of the host has PORT at all addresses: above those that are published, or that the kernel gives."""
 SERVICE_TTL_S = 1
 """Short, because instances come and go."""
 AT_ONCE_MAX, AT_ONCE_EACH_MAX = 512, 64
 STREAMS_MAX, STREAMS_EACH_MAX = 256, 32
-FORWARD_TIMEOUT_S = 3.0
 WAIT_S = 2.5
 """Shorter than the time after which a container's stub resolver asks again (node/runtime/lxc/network.py)."""
 POLL_S = 0.1
-SILENT_S = 30.0
-"""For so long a server that gave no answer is asked after the others."""
 STREAM_TIMEOUT_S = 10.0
-"""For a whole connection with its one question."""
+"""A TCP connection is closed when no query has arrived for this long."""
+PIPELINED_MAX = 4
+"""How many queries of one TCP connection are processed concurrently."""
 STREAM_BYTES_MAX = 65_535
 
 _Opened = list[tuple[trio.socket.SocketType, trio.SocketListener]]
@@ -65,7 +64,7 @@ class Resolver:
         self._upstream = upstream
         self._questions = Shares(AT_ONCE_MAX, AT_ONCE_EACH_MAX)
         self._streams = Shares(STREAMS_MAX, STREAMS_EACH_MAX)
-        self._silent_until_s: dict[str, float] = {}
+        self._forwarder = Forwarder()
 
     async def listen(self, addresses: Sequence[str], nursery: trio.Nursery) -> int:
         """Answer on these addresses from now on, by UDP and TCP, and return at which port: at another than PORT where a
@@ -129,15 +128,10 @@ class Resolver:
             await trio.sleep(POLL_S)
 
     async def _forward(self, question: Question, message: bytes, bytes_max: int) -> bytes:
-        upstream, now_s = self._upstream(), trio.current_time()
-        for server in sorted(upstream, key=lambda each: self._silent_until_s.get(each, 0.0) > now_s):
-            with trio.move_on_after(FORWARD_TIMEOUT_S), suppress(OSError):
-                ask = _ask_stream if bytes_max > dns_messages.DATAGRAM_BYTES_MAX else _ask_datagram
-                return await ask(server, message)
-            silent = {each: until_s for each, until_s in self._silent_until_s.items() if each in upstream}
-            self._silent_until_s = {**silent, server: trio.current_time() + SILENT_S}
+        upstream = self._upstream()
+        response = await self._forwarder.forward(upstream, message, tcp=bytes_max > dns_messages.DATAGRAM_BYTES_MAX)
         code = dns_messages.SERVER_FAILED if upstream else dns_messages.REFUSED
-        return dns_messages.answer(question, code)
+        return response or dns_messages.answer(question, code)
 
     async def _serve_datagrams(self, socket: trio.socket.SocketType, nursery: trio.Nursery) -> None:
         async def reply(message: bytes, source: tuple[str, int]) -> None:
@@ -168,13 +162,38 @@ class Resolver:
         if place is None:
             return
         try:
-            with scope, trio.move_on_after(STREAM_TIMEOUT_S):
-                message = await _read_framed(stream)
-                answer = await self.answer(message, source, STREAM_BYTES_MAX)
-                if answer is not None:
-                    await stream.send_all(len(answer).to_bytes(2, "big") + answer)
+            with scope:
+                await self._answer_pipelined(stream, source)
         finally:
             self._streams.leave(place)
+
+    async def _answer_pipelined(self, stream: trio.SocketStream, source: str) -> None:
+        """Answer all queries of a TCP connection (RFC 7766). glibc sends its A and AAAA queries over one connection."""
+        slots, sending = trio.Semaphore(PIPELINED_MAX), trio.Lock()
+
+        async def reply(message: bytes) -> None:
+            response = await self.answer(message, source, STREAM_BYTES_MAX)
+            if response is None:
+                nursery.cancel_scope.cancel()
+                return
+            try:
+                async with sending:
+                    await send_message(stream, response)
+            except trio.BrokenResourceError:  # The client has disconnected.
+                nursery.cancel_scope.cancel()
+            slots.release()
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                nursery.cancel_scope.deadline = trio.current_time() + STREAM_TIMEOUT_S
+                await slots.acquire()
+                try:
+                    message = await receive_message(stream)
+                except trio.BrokenResourceError:
+                    break
+                if not message:
+                    break
+                nursery.start_soon(reply, message)
 
 
 async def _open_free(addresses: Sequence[str]) -> tuple[int, _Opened]:
@@ -200,33 +219,6 @@ async def _open(addresses: Iterable[str], port: int) -> _Opened:
             opened.append((datagrams, listener))
         undo.pop_all()
     return opened
-
-
-async def _read_framed(stream: trio.SocketStream) -> bytes:
-    data = b""
-    while len(data) < 2 or len(data) < 2 + int.from_bytes(data[:2], "big"):
-        piece = await stream.receive_some(4096)
-        if not piece:
-            return b""
-        data += piece
-    return data[2:]
-
-
-async def _ask_datagram(server: str, message: bytes) -> bytes:
-    family = trio.socket.AF_INET6 if ":" in server else trio.socket.AF_INET
-    with trio.socket.socket(family, trio.socket.SOCK_DGRAM) as socket:
-        await socket.connect((server, PORT))
-        await socket.send(message)
-        while True:
-            answer = await socket.recv(4096)
-            if answer[:2] == message[:2]:
-                return answer
-
-
-async def _ask_stream(server: str, message: bytes) -> bytes:
-    async with await trio.open_tcp_stream(server, PORT) as stream:
-        await stream.send_all(len(message).to_bytes(2, "big") + message)
-        return await _read_framed(stream)
 
 
 class HostsServers:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
+from pathlib import Path
 
 import pytest
 import trio
 
-from node.network import dns_server
+from node.network import dns_forwarder, dns_messages, dns_server
 from node.network.dns_names import Requester, TaskAddresses
 from node.network.dns_server import AT_ONCE_MAX, STREAMS_MAX, Resolver
 from node.network.service_names import ServiceNames
@@ -31,9 +33,10 @@ async def serve_upstream(nursery: trio.Nursery) -> None:
     await datagrams.bind((UPSTREAM, 53))
 
     async def by_datagram() -> None:
-        while True:
-            message, source = await datagrams.recvfrom(4096)
-            await datagrams.sendto(message + b"udp", source)
+        with datagrams:
+            while True:
+                message, source = await datagrams.recvfrom(4096)
+                await datagrams.sendto(message + b"udp", source)
 
     async def by_stream(stream: trio.SocketStream) -> None:
         message = await stream.receive_some(4096)
@@ -54,6 +57,7 @@ async def ask_stream(message: bytes) -> bytes:
     async with await trio.open_tcp_stream(OURS, 53) as stream:
         for byte in len(message).to_bytes(2, "big") + message:  # it may arrive in any pieces
             await stream.send_all(bytes([byte]))
+        await stream.send_eof()
         answer = b""
         while piece := await stream.receive_some(4096):
             answer += piece
@@ -133,3 +137,37 @@ async def connected_from(address: str) -> trio.socket.SocketType:
     await asking.bind((address, 0))
     await asking.connect((OURS, 53))
     return asking
+
+
+GETADDRINFO = "import socket, sys; print(len(socket.getaddrinfo(sys.argv[1], 80, type=socket.SOCK_STREAM)))"
+
+
+async def test_glibc_resolves_a_name_whose_response_needs_tcp(tmp_path: Path, nursery: trio.Nursery) -> None:
+    tasks = [TaskAddresses("ann", 7001, index, (f"10.77.1.{index}", f"fd77::{index}")) for index in range(1, 41)]
+    await Resolver({ASKER: Requester("ann", 7001)}.get, lambda _: tasks, list, NO_SERVICES).listen([OURS], nursery)
+    (tmp_path / "resolv.conf").write_text(f"nameserver {OURS}\n")
+    script = 'mount --bind "$1" /etc/resolv.conf && exec "$2" -c "$3" job-7001.fofoca.'
+    command = ["unshare", "--mount", "sh", "-c", script, "sh", tmp_path / "resolv.conf", sys.executable, GETADDRINFO]
+    assert (await trio.run_process(command, capture_stdout=True)).stdout == b"80\n"
+
+
+@pytest.mark.parametrize("code", [dns_messages.REFUSED, dns_messages.SERVER_FAILED, dns_messages.NO_NAME])
+async def test_next_server_is_tried_after_an_error_but_not_after_nxdomain(code: int, nursery: trio.Nursery) -> None:
+    question = query("example.org")
+    parsed = dns_messages.parse(question)
+    assert parsed is not None
+    error = dns_messages.answer(parsed, code)
+    first = trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    await first.bind((SILENT, 53))
+
+    async def respond_with_error() -> None:
+        with first:
+            while True:
+                await first.sendto(error, (await first.recvfrom(4096))[1])
+
+    nursery.start_soon(respond_with_error)
+    await serve_upstream(nursery)
+    forwarder = dns_forwarder.Forwarder()
+    assert await forwarder.forward([SILENT], question, tcp=False) == error
+    expected = error if code == dns_messages.NO_NAME else question + b"udp"
+    assert await forwarder.forward([SILENT, UPSTREAM], question, tcp=False) == expected

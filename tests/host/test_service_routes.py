@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from node.network import known_cluster, service_names
 from node.network.bridges import NothingFree
-from node.network.dns_messages import HEADER, SRV, A, Target
+from node.network.dns_messages import SRV, A, Target
 from node.network.dns_names import Requester, parse_service
 from node.network.dns_server import Resolver
 from node.network.loopback_ports import LoopbackPorts
@@ -106,6 +106,7 @@ def test_routes_outlive_the_agent(tmp_path: Path):
     assert known_cluster.read(tmp_path)[1:] == (routes, addresses)
 
 
+HEADER = struct.Struct("!HHHHHH")
 ADDRESSES = ServiceAddresses(ip_network(POOL))
 
 
@@ -200,7 +201,7 @@ async def test_an_agent_that_has_just_begun_answers_once_it_knows(autojump_clock
 
 async def test_instances_go_along_with_their_addresses_as_far_as_there_is_room():
     resolver = Resolver({"10.0.0.1": Requester("Ana", 7)}.get, lambda _: [], [], names())
-    for room, counts in ((512, (1, 2, 0, 3)), (180, (1, 2, 0, 1)), (100, (1, 0, 0, 0))):
+    for room, counts in ((512, (1, 2, 0, 3)), (160, (1, 2, 0, 1)), (100, (1, 0, 0, 0))):
         got = await resolver.answer(query("_http._tcp.web", SRV), "10.0.0.1", room)
         assert got is not None
         assert len(got) <= room

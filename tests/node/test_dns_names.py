@@ -4,15 +4,30 @@ from __future__ import annotations
 
 import struct
 
+import dns.message
 import pytest
 import trio
+from hypothesis import given
+from hypothesis import strategies as st
 
-from node.network.dns_messages import AAAA, HEADER, NO_ERROR, NO_NAME, SERVER_FAILED, A, answer, parse
+from node.network.dns_messages import (
+    AAAA,
+    NO_ERROR,
+    NO_NAME,
+    SERVER_FAILED,
+    SRV,
+    A,
+    Target,
+    answer,
+    answer_targets,
+    parse,
+)
 from node.network.dns_names import NameQuery, Requester, ServiceQuery, TaskAddresses, find, parse_service
 from node.network.dns_names import parse as parse_name
 from node.network.dns_server import Resolver, upstream_of
 from node.network.service_names import ServiceNames
 
+HEADER = struct.Struct("!HHHHHH")
 ANN = [TaskAddresses("ann", 7, index, (f"10.0.0.{index}", f"fd00::{index}")) for index in (1, 2)]
 BOB = TaskAddresses("bob", 7, 1, ("10.0.0.9",))
 NO_SERVICES = ServiceNames("n1", lambda _: [], str)
@@ -120,7 +135,7 @@ def test_what_does_not_fit_into_a_datagram_is_cut_and_says_so() -> None:
     short = answer(question, NO_ERROR, [f"10.0.1.{last}" for last in range(1, 200)])
     assert len(short) <= 512
     assert HEADER.unpack_from(short)[1] & 0x0200
-    assert HEADER.unpack_from(answer(question, NO_ERROR, ["10.0.1.1"] * 200, 65_535))[3] == 200
+    assert HEADER.unpack_from(answer(question, NO_ERROR, [f"10.0.1.{n}" for n in range(200)], 65_535))[3] == 200
 
 
 def test_the_hosts_own_servers_are_asked_and_never_this_one() -> None:
@@ -131,3 +146,25 @@ def test_the_hosts_own_servers_are_asked_and_never_this_one() -> None:
 def test_a_service_is_found_by_the_name_that_a_compose_file_gives_it():
     assert parse_service("my_db.fofoca") == ServiceQuery("my-db", None)
     assert parse_service("_http._tcp.my_db.ana.fofoca") == ServiceQuery("my-db", "ana", 0, "http", "tcp")
+
+
+def test_response_keeps_address_order_and_the_case_of_the_question() -> None:
+    question, addresses = parse(query("Job-7.FOFOCA")), [f"10.0.1.{last}" for last in range(20, 0, -1)]
+    assert question is not None
+    assert question.name == "job-7.fofoca"
+    (records,) = dns.message.from_wire(answer(question, NO_ERROR, addresses)).answer
+    assert (str(records.name), [str(each) for each in records]) == ("Job-7.FOFOCA.", addresses)
+
+
+def test_srv_target_is_not_compressed_and_an_invalid_target_gives_servfail() -> None:
+    question = parse(query("web.fofoca", SRV))
+    assert question is not None
+    assert b"\x05job-2\x03web\x06fofoca\0" in answer_targets(question, [Target("job-2.web.fofoca", 80, ())])
+    response = answer_targets(question, [Target("job-2.web.a..b.fofoca", 80, ())])
+    assert dns.message.from_wire(response).rcode() == SERVER_FAILED
+
+
+@given(st.integers(0, 0xFFFF), st.one_of(st.binary(max_size=40), st.just(b"\1a\0\0\6\0\1")))
+def test_arbitrary_query_is_rejected_or_answered(flags: int, body: bytes) -> None:
+    question = parse(HEADER.pack(1, flags, 1, 0, 0, 0) + body)
+    assert question is None or answer(question, NO_NAME).startswith(b"\0\1")
