@@ -66,7 +66,8 @@ class HttpServer:
                     head = await next_head(stream.buffer, stream.more, HEAD_BYTES_MAX)
                 if head is None:
                     return
-                request = read_request(head, FIELDS_MAX)
+                # Some clients send an empty line after the previous request's body (RFC 9112, section 2.2).
+                request = read_request(head.removeprefix(b"\r\n"), FIELDS_MAX, needs_host=False)
             except (Refused, Malformed) as error:
                 refusal = refused_head(error) if isinstance(error, Malformed) else error
                 await stream.send(REFUSED % refusal.status, self._stall_s)
@@ -203,6 +204,8 @@ class _Exchange:
             fields.append((b"transfer-encoding", b"chunked"))
         if self._last:
             fields.append((b"connection", b"close"))
+        elif self._request.minor == 0:  # An HTTP/1.0 client otherwise waits for the connection to close.
+            fields.append((b"connection", b"keep-alive"))
         head = b"\r\n".join([b"HTTP/1.1 %d " % status, *[b"%b: %b" % field for field in fields]])
         if len(read_raw_head(head)[1]) != len(fields):  # a value with a line of its own
             raise ValueError(f"the answer has a header that is none: {fields}")

@@ -106,8 +106,11 @@ class Answer(NamedTuple):
         return lasts and self.length != UNTIL_CLOSE
 
 
-def read_request(head: bytes, fields_max: int) -> Request:
-    """Read a head without its final empty line; Refused."""
+def read_request(head: bytes, fields_max: int, *, needs_host: bool = True) -> Request:
+    """Parse a request head without its final empty line. Raises Refused.
+
+    Without `needs_host`, an HTTP/1.0 request may omit the Host header, as load balancers' health checks do.
+    """
     line, fields = _read(head, fields_max)
     match = _REQUEST.fullmatch(line)
     if match is None:
@@ -118,7 +121,7 @@ def read_request(head: bytes, fields_max: int) -> Request:
     if len(target) > TARGET_LENGTH_MAX:
         raise Refused(414, "too-large", f"the request's target passes {TARGET_LENGTH_MAX:,} characters")
     minor = int(version[2])
-    target, host = _place(method, target, fields)
+    target, host = _place(method, target, fields, needs_host=needs_host or minor == 1)
     length = _request_length(fields, minor)
     if fields.get("expect", "100-continue").lower() != "100-continue":
         raise Refused(417, "expectation", "nothing but 100-continue can be expected")
@@ -154,20 +157,20 @@ def _read(head: bytes, fields_max: int) -> tuple[str, Fields]:
     return line, Fields(Field(name.lower(), name, value) for name, value in fields)
 
 
-def _place(method: str, target: str, fields: Fields) -> tuple[str, str]:
+def _place(method: str, target: str, fields: Fields, *, needs_host: bool) -> tuple[str, str]:
     """Return target and host of a request, which must agree where both name a host."""
     hosts = fields.values("host")
-    if len(hosts) != 1 or _HOST.fullmatch(hosts[0]) is None:
+    if (hosts or needs_host) and (len(hosts) != 1 or _HOST.fullmatch(hosts[0]) is None):
         raise malformed("exactly one field Host with the name of a host is needed")
     if absolute := _ABSOLUTE.fullmatch(target):
-        if absolute[1].lower() != hosts[0].lower():
+        if hosts and absolute[1].lower() != hosts[0].lower():
             raise malformed("the target and the field Host name different hosts")
         target = absolute[2] if absolute[2].startswith("/") else "/" + absolute[2]
     elif not target.startswith("/") and not (target == "*" and method == "OPTIONS"):
         raise malformed("the target is neither a path nor a URL; tunnels (CONNECT) are not made")
     if "#" in target:
         raise malformed("the target has a fragment")
-    return target, hosts[0]
+    return target, hosts[0] if hosts else ""
 
 
 def _request_length(fields: Fields, minor: int) -> Length:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -154,3 +157,47 @@ async def test_what_could_be_read_in_two_ways_ends_the_connection(tmp_path: Path
 async def test_an_answer_that_quotes_another_one_comes_at_once(tmp_path: Path, request_: bytes) -> None:
     answer = await exchange(tmp_path, App(), request_, until=b"HTTP/1.1 200 OK\n")
     assert answer.count(b"HTTP/1.1 200") == 2
+
+
+async def test_http_1_0_needs_no_host_and_keep_alive_is_confirmed(tmp_path: Path) -> None:
+    first = b"GET /first HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
+    answer = await exchange(tmp_path, App(), first, b"GET /second HTTP/1.0\r\n\r\n", until=b"GET /second")
+    assert b"connection: keep-alive\r\n\r\nGET /first" in answer
+    assert b"connection: close\r\n\r\nGET /second" in answer
+
+
+async def test_empty_line_before_a_request_is_ignored(tmp_path: Path) -> None:
+    answer = await exchange(tmp_path, App(), b"\r\n" + CHUNKED + b"\r\n", GET + b"\r\n", until=b"GET /a b")
+    assert answer.count(b"HTTP/1.1 200 ") == 2
+
+
+HAPROXY = """
+global
+    maxconn 10
+defaults
+    mode http
+    timeout connect 10s
+    timeout client 10s
+    timeout server 10s
+listen api
+    bind unix@{directory}/front
+    option httpchk GET /health/ready
+    option log-health-checks
+    server node unix@{directory}/socket check inter 10s
+"""
+
+
+@pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed; tools/prepare-host installs it")
+async def test_default_haproxy_health_check_passes(tmp_path: Path, nursery: trio.Nursery) -> None:
+    where = server.Listening(host="127.0.0.1", port=0, socket_path=tmp_path / "socket")
+    await nursery.start(server.serve, loaded(App()), None, where)
+    (tmp_path / "haproxy.cfg").write_text(HAPROXY.format(directory=tmp_path))
+    command = ["haproxy", "-db", "-f", tmp_path / "haproxy.cfg"]
+    haproxy = await nursery.start(partial(trio.run_process, command, stderr=subprocess.PIPE, check=False))
+    log = b""
+    with trio.fail_after(30):
+        while b"check duration" not in log:
+            piece = await haproxy.stderr.receive_some()
+            assert piece, log
+            log += piece
+    assert b"Layer7 check passed" in log
