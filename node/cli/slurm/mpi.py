@@ -20,7 +20,7 @@ HYDRA = ("mpiexec.hydra", "-genvnone", "-n")
 LAUNCHERS = {"pmix": OPENMPI, "pmix_v3": OPENMPI, "pmix_v4": OPENMPI, "pmi2": HYDRA, "pmi1": HYDRA}
 LIBRARIES = (
     (re.compile(rb"\0libmpi(_\w+)?\.so\.40\0"), "pmix"),
-    (re.compile(rb"\0libmpi(ch|cxx|fort)?\.so\.12\0"), "pmi2"),
+    (re.compile(rb"\0libmpi(ch)?(cxx|fort)?\.so\.12\0"), "pmi2"),
 )
 """By the names that a program's library goes by: Open MPI's, and those of MPICH and its relatives."""
 NAMES_WITHIN = 4 << 20
