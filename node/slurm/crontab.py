@@ -1,17 +1,22 @@
-"""Reads a crontab with `#SCRON` lines, as `scrontab` has it."""
+"""Reads a crontab with `#SCRON` lines, as `scrontab` has it.
+
+Both Slurm's crontabs and plain ones work. As in Slurm, `$NAME` in a command is replaced by the crontab's variable, and
+an unescaped `%` is an ordinary character. As in cron, variables are exported, SHELL selects the shell, and a backslash
+before `%` is removed.
+"""
 
 from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from node.slurm.option_parser import OptionError, Parsed
 from node.slurm.sbatch_options import SBATCH
 
 DIRECTIVE = "#SCRON"
-_VARIABLE = re.compile(r"\s*([A-Za-z_]\w*)=(.*)")
+_VARIABLE = re.compile(r"\s*([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)
 _ENTRY = re.compile(r"\s*(@\S+|\S+(?:\s+\S+){4})\s+(\S.*)")
 
 
@@ -23,6 +28,20 @@ class Entry(NamedTuple):
     command: str
     options: Parsed
     source: str
+    variables: Mapping[str, str]
+    """The variables that are set above the entry."""
+
+    def script(self) -> str:
+        """Return the batch script that runs the command."""
+        shell = self.variables.get("SHELL")
+        lines = [
+            "#!/bin/sh",
+            "# This job was submitted through scrontab",
+            f"# at: {self.every}",
+            *(_export(name, value) for name, value in self.variables.items()),
+            f"exec {shlex.quote(shell)} -c {shlex.quote(self.command)}" if shell else self.command,
+        ]
+        return "\n".join((*lines, ""))
 
 
 def entries(text: str) -> Iterator[Entry]:
@@ -38,13 +57,32 @@ def entries(text: str) -> Iterator[Entry]:
                 words += shlex.split(line.removeprefix(DIRECTIVE), comments=True)
                 options = _options(words)
             elif (variable := _VARIABLE.fullmatch(line.rstrip())) is not None:
-                variables[variable[1]] = " ".join(shlex.split(variable[2]))
+                variables[variable[1]] = _unquoted(variable[2])
             elif _is_entry(line):
                 every, command = _parted(line, variables)
-                yield Entry(number, every, command, options, source)
+                yield Entry(number, every, command, options, source, dict(variables))
                 words, options, source = [], Parsed(), ""
         except (OptionError, ValueError) as error:
             raise OptionError(f"line {number}: {error}: {line.strip()!r}") from None
+
+
+def _unquoted(value: str) -> str:
+    """Remove matching quotes around a variable's value. Raises OptionError if the closing quote is missing."""
+    if not value.startswith(("'", '"')):
+        return value
+    if len(value) < 2 or value[-1] != value[0]:
+        raise OptionError(f"the value starts with {value[0]} and must end with it")
+    return value[1:-1]
+
+
+def _export(name: str, value: str) -> str:
+    """Return the shell command that exports a variable.
+
+    Values are literal, as in cron. PATH is the exception: a literal `$HOME/bin:$PATH` would hide every program.
+    """
+    if name == "PATH":
+        return 'export PATH="' + re.sub(r'["`\\]', r"\\\g<0>", value) + '"'
+    return f"export {name}={shlex.quote(value)}"
 
 
 def _is_entry(line: str) -> bool:
@@ -63,4 +101,4 @@ def _parted(line: str, variables: dict[str, str]) -> tuple[str, str]:
     entry = _ENTRY.fullmatch(line.rstrip())
     if entry is None:
         raise OptionError("expected five fields for the time, or one such as @daily, and a command")
-    return entry[1], re.sub(r"\$(\w+)", lambda name: variables.get(name[1], name[0]), entry[2])
+    return entry[1], re.sub(r"\$(\w+)", lambda name: variables.get(name[1], name[0]), entry[2].replace("\\%", "%"))

@@ -84,20 +84,23 @@ def _install(agent: Agent, text: str, installed: Sequence[dict[str, Any]]) -> No
             except ApiProblem as problem:
                 raise OptionError(f"error: line {entry.line}: {problem}") from None
     _remove(agent, [each for each in installed if int(each["name"].removeprefix(PREFIX)) > len(bodies)])
+    if any(entry.variables.get("MAILTO") for entry, _ in bodies):
+        warning = "MAILTO sends no mail. Each job writes its output to a file, which `#SCRON --output=FILE` selects."
+        print(f"scrontab: warning: {warning}", file=sys.stderr)
 
 
 def _body(entry: Entry) -> dict[str, Any]:
     """The request for an entry: a batch job in the home of its user, with the environment of a login."""
     refuse(entry.options, SBATCH)
-    lines = ("#!/bin/sh", "# This job was submitted through scrontab", f"# at: {entry.every}", entry.command)
     home = os.path.expanduser("~")
     name = os.path.basename(entry.command.split()[0])
-    submission = Submission("\n".join((*lines, "")), name, home, login=login_environment)
+    submission = Submission(entry.script(), name, home, login=login_environment)
     try:
         body = job_body({"export": "NONE", **entry.options.values}, submission)
     except InvalidValue as error:
         raise OptionError(f"error: line {entry.line}: {error}") from None
-    return {**body, "every": entry.every, "timezone": own_timezone(), "source": entry.source}
+    timezone = entry.variables.get("CRON_TZ") or own_timezone()
+    return {**body, "every": entry.every, "timezone": timezone, "source": entry.source}
 
 
 def _edit(agent: Agent, installed: Sequence[dict[str, Any]]) -> int:
