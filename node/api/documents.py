@@ -225,6 +225,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     gid: int | None = None
     whole_node: str = ""
     submit_line: str = ""
+    on_lost: str = "requeue"
 
 
 class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):

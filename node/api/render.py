@@ -27,7 +27,7 @@ from node.notation.job_syntax import SUBMIT_LINE
 from node.notation.task_ranges import id_of_element
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import Explanation, describe_excluded, describe_making_room, describe_quota
-from scheduler.model.job import ArrayRange, JobSpec, State
+from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE
 from scheduler.model.spec.script import Script
 from scheduler.model.task import Failure, Result
@@ -87,6 +87,7 @@ def asked(spec: JobSpec) -> AskedDocument:
     script, user = spec.script or Script(), spec.user
     return AskedDocument(
         kind=spec.kind,
+        on_lost="requeue" if spec.on_lost is OnLost.REQUEUE else spec.on_lost,  # a constant, which is left out
         command=tuple(word[:WORD_LENGTH_MAX] for word in spec.words[:WORDS_MAX]),
         image=spec.image,
         cpu_milli=spec.request.cpu_milli,

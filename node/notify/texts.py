@@ -11,7 +11,7 @@ from node.notation.quantities import format_elapsed
 from node.notify.advice import advice, use_of
 from node.plain_text import printable
 from scheduler.model.spec.notify import Occasion
-from scheduler.model.wording import first_of, format_duration, format_size
+from scheduler.model.wording import PREEMPTED_ON, first_of, format_duration, format_size
 
 WORDS = {Occasion.BEGIN: "Began", Occasion.END: "Ended", Occasion.FAIL: "Failed", Occasion.REQUEUE: "Requeued"}
 STATES = {"succeeded": "COMPLETED", "failed": "FAILED", "cancelled": "CANCELLED", "lost": "NODE_FAIL"}
@@ -23,7 +23,10 @@ def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
     if occasion in (Occasion.BEGIN, Occasion.REQUEUE):
         return f"{start}, Queued time {format_elapsed(job.get('started_unix_s', 0.0) - job['submitted_unix_s'])}"
     results = [task["result"] for task in job.get("listed", ()) if task.get("result")]
+    reasons = [task.get("reason", "") for task in job.get("listed", ())]
     state = STATES.get(job["state"], job["state"].upper())
+    if job["state"] == "lost" and any(each.startswith(PREEMPTED_ON) for each in reasons):
+        state = "PREEMPTED"
     if job["state"] == "failed" and results:
         state = "TIMEOUT" if results[0]["timed_out"] else "OUT_OF_MEMORY" if results[0]["oom_killed"] else state
     codes = [each["exit_code"] for each in results if each["exit_code"] is not None]

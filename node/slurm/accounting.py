@@ -74,7 +74,8 @@ def _steps(line: Line, told: Sequence[Mapping[str, Any]]) -> Iterator[Record]:
 
 def _batch(line: Line) -> Line:
     """Return the script itself, which runs on the first of the job's nodes."""
-    state = "CANCELLED" if line.state == "FAILED" and line.result.get("signal") == signal.SIGKILL else line.state
+    killed = line.state == "FAILED" and line.result.get("signal") == signal.SIGKILL
+    state = "CANCELLED" if killed or line.state == "PREEMPTED" else line.state
     return line.but(state=state, nodes=line.nodes[:1])
 
 

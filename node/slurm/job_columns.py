@@ -213,7 +213,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("", "maxcpus", "MAX_CPUS", lambda line: str(line.cpus)),
     ("", "maxnodes", "MAX_NODES", lambda line: str(line.node_count)),
     ("", "profile", "PROFILE", lambda _: "NotSet"),
-    ("", "requeue", "REQUEUE", lambda _: "1"),
+    ("", "requeue", "REQUEUE", lambda line: "0" if line.asked.get("on_lost") == "fail" else "1"),
     *(("", name, name.upper(), lambda _: "(null)") for name in ("mcslabel", "network")),
     *(("", name, name.upper(), lambda _: "0:00") for name in ("delayboot", "mintime", "wait4switch")),
     *(("", name, name.upper(), lambda _: "0")

@@ -12,6 +12,7 @@ from typing import Any
 from node.notation.host_lists import compress_hosts
 from node.notation.task_ranges import element_number, format_ranges, parse_ranges
 from scheduler.model.ranges import Ranges
+from scheduler.model.wording import PREEMPTED_ON
 
 DEFAULT_PARTITION = "all"
 """The name of the nodes where no partition is set."""
@@ -206,7 +207,7 @@ class Line:
     @property
     def exit_code(self) -> str:
         """`CODE:SIGNAL`, of which one is 0."""
-        if self.state in ("CANCELLED", "TIMEOUT"):  # as there: how its steps ended is theirs to tell
+        if self.state in ("CANCELLED", "TIMEOUT", "PREEMPTED"):  # as there: how its steps ended is theirs to tell
             return "0:0"
         if any(each in self.result.get("last_lines", "") for each in NO_FILE):
             return "0:53"
@@ -277,7 +278,7 @@ def _whole(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> Line:
     nodes = tuple(dict.fromkeys(task["node"] for task in listed if task["node"] and task["state"] != "pending"))
     return Line(
         job,
-        state_of(job["state"], result, worst.get("frozen", False)),
+        state_of(job["state"], result, worst.get("frozen", False), worst.get("reason", "")),
         nodes=nodes,
         start_unix_s=job.get("started_unix_s", 0.0) if job["state"] != "pending" else 0.0,
         end_unix_s=job.get("ended_unix_s", 0.0),
@@ -292,7 +293,7 @@ def _element(job: Mapping[str, Any], task: Mapping[str, Any]) -> Line:
     ended = task["state"] not in ("pending", "running")
     return Line(
         job,
-        state_of(task["state"], result, task.get("frozen", False)),
+        state_of(task["state"], result, task.get("frozen", False), task.get("reason", "")),
         index=task["index"],
         nodes=(task["node"],) if task["node"] and task["state"] != "pending" else (),
         start_unix_s=task.get("started_unix_s", 0.0) if task["state"] != "pending" else 0.0,
@@ -305,8 +306,10 @@ def _element(job: Mapping[str, Any], task: Mapping[str, Any]) -> Line:
     )
 
 
-def state_of(state: str, result: Mapping[str, Any], frozen: bool) -> str:
+def state_of(state: str, result: Mapping[str, Any], frozen: bool, reason: str = "") -> str:
     """Return Slurm's word for a state."""
+    if state == "lost" and reason.startswith(PREEMPTED_ON):
+        return "PREEMPTED"
     if state == "running" and frozen:
         return "SUSPENDED"
     if state == "failed" and result.get("timed_out"):

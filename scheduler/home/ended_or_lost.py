@@ -12,7 +12,7 @@ import enum
 import msgspec
 
 from scheduler.core.effects import Effects
-from scheduler.home.gangs import Gangs
+from scheduler.home.gangs import Gangs, may_restart
 from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Step
@@ -127,8 +127,9 @@ class RestartPolicy(HomePart):
     def node_unfit(self, fx: Effects, job: Job, index: int, why: str, result: Result | None = None) -> None:
         """The node could not run it, through no fault of the job's: that is no try, and others are asked."""
         self._unfit_nodes.exclude(fx, job, job.tasks[index].node, why)
+        again = job.spec.gang is None or may_restart(job, (index,))
         for each in list(job.live) if job.spec.gang is not None else (index,):
-            job.put(each, msgspec.structs.replace(job.tasks[each], leaving=why, again=True))
+            job.put(each, msgspec.structs.replace(job.tasks[each], leaving=why, again=again))
         self.attempt_lost(fx, job, index, why, result)
 
     def node_reserved(self, fx: Effects, job: Job, node: str, why: str) -> None:

@@ -26,6 +26,7 @@ from scheduler.home.lifecycle import Phase, Step, phase_of
 from scheduler.home.task_actions import HomePart, TaskActions
 from scheduler.home.unfit_nodes import not_unfit
 from scheduler.model.config import GANG_RESERVE_FACTOR_MAX
+from scheduler.model.job import OnLost
 from scheduler.model.messages import OrderDeclined, PlaceGang
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
@@ -113,7 +114,7 @@ class Gangs(HomePart):
         gang = _gang(job)
         if state is None or state.starting:
             # Others may have started, and even ended, already.
-            self.lost(fx, job, indices[0], why, may_retry=True)
+            self.lost(fx, job, indices[0], why, may_restart(job, indices))
             return
         positions = sorted({index // gang.tasks_per_node for index in indices})
         substitutes: list[str] = []
@@ -239,6 +240,18 @@ class Gangs(HomePart):
             and first_unmet(constraints, node.labels) is None
         ]
         return [name for _, name in heapq.nsmallest(count, candidates)]
+
+
+def may_restart(job: Job, never_started: Sequence[int]) -> bool:
+    """Return whether a gang may start again after some of its members failed to start.
+
+    The other members may have started already, so a job that must run at most once restarts only if no member that
+    runs a command is among those others.
+    """
+    if job.spec.on_lost is not OnLost.FAIL:
+        return True
+    with_command = range(1 if job.spec.has_leader else _gang(job).size)
+    return all(index in never_started for index in with_command)
 
 
 def _numbered(node: str) -> list[str | int]:

@@ -31,7 +31,7 @@ from scheduler.home.attempts import AskOptions, Attempts
 from scheduler.home.eligibility import MAY_RUN_ELSEWHERE, Eligibility
 from scheduler.home.ended_or_lost import RestartPolicy
 from scheduler.home.fast_path import FastPath
-from scheduler.home.gangs import Gangs
+from scheduler.home.gangs import Gangs, may_restart
 from scheduler.home.handover import Handovers
 from scheduler.home.intake import Intake
 from scheduler.home.job_ids import JobIds
@@ -191,7 +191,7 @@ class Home(Part):
         if job.waiting and job.ended_any:
             self._cancel(fx, job, why)
         elif job.waiting and job.live:
-            self.gangs.lost(fx, job, next(iter(job.live)), why, may_retry=True)
+            self.gangs.lost(fx, job, next(iter(job.live)), why, may_restart(job, ()))
 
     # --- what users ask
 

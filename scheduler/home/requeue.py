@@ -20,10 +20,11 @@ from scheduler.home.news import tell_job
 from scheduler.home.task_actions import HomePart, TaskActions
 from scheduler.model.errors import NotPossible
 from scheduler.model.events import RequeueJob
-from scheduler.model.job import JobKind
+from scheduler.model.job import JobKind, OnLost
 from scheduler.model.messages import Evict, PreemptDeclined, PreemptTasks
 from scheduler.model.notice import NoticeKind
 from scheduler.model.task import AllocationId
+from scheduler.model.wording import PREEMPTED_ON
 
 
 class Requeues(HomePart):
@@ -88,7 +89,7 @@ class Requeues(HomePart):
                     kept.setdefault(too_often, []).append(id_)
                     continue
                 for index in members:
-                    self._preempt(fx, job, index, f"preempted on {node} for job {item.job} (tier {item.tier})")
+                    self._preempt(fx, job, index, f"{PREEMPTED_ON} {node} for job {item.job} (tier {item.tier})")
         for ever, ids in kept.items():
             fx.send(node, PreemptDeclined(tuple(ids), ever))
 
@@ -106,4 +107,4 @@ class Requeues(HomePart):
         record = job.tasks[index]
         if not record.leaving:
             job.put(index, msgspec.structs.replace(record, preempted=record.preempted + 1))
-            self.requeue(fx, job, index, why, again=True)
+            self.requeue(fx, job, index, why, again=job.spec.on_lost is not OnLost.FAIL)

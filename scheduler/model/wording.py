@@ -8,6 +8,9 @@ from itertools import islice
 KNOWN_MAX = 1_000
 """Comparing with more would keep a node busy for a typing error."""
 
+PREEMPTED_ON = "preempted on"
+"""The prefix of a preempted task's reason. The Slurm commands recognize preemption by it."""
+
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return `; did you mean NAME?` for the known word that is most like this one, "" if none is like it."""

@@ -218,8 +218,9 @@ class Checkers:
             self.report_violation(
                 "preemptions are bounded", f"those of {key} go from {old.preempted} to {new.preempted}"
             )
-        if not new.again or new.tries != old.tries:
-            self.report_violation("what is preempted runs again", f"{key} would not, or at the cost of a try: {new}")
+        may_rerun = row is None or _job.decode(row).spec.on_lost is not OnLost.FAIL
+        if new.again != may_rerun or new.tries != old.tries:
+            self.report_violation("preempted tasks rerun as on_lost says, without using a try", f"{key}: {new}")
 
     def _result_written(self, id_: AllocationId, record: TaskRecord) -> None:
         real = self._results.get(id_)

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from scheduler.model.events import ContainerStarted, MemberDown, MemberUp, SetSetting
-from scheduler.model.job import JobSpec, OnLost, State
+from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
 from scheduler.model.messages import Item, Preempt, PreemptAnswer, PreemptTasks
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition, Preemption, PreemptMode
@@ -70,7 +70,7 @@ def test_a_higher_tier_takes_the_youngest_task_and_no_more_than_it_needs() -> No
 
 def test_what_gave_way_runs_again_when_there_is_room_and_has_lost_no_try() -> None:
     cluster = tiered(nodes=1)
-    low = cluster.submit("n1", spec(attempts_max=1, on_lost=OnLost.FAIL))
+    low = cluster.submit("n1", spec(attempts_max=1))
     cluster.run(2)
     high = cluster.submit("n1", spec("high", time_limit_s=20.0))
     cluster.run(10)
@@ -238,3 +238,27 @@ def kinds(said: list[Item]) -> set[type[Item]]:
 
 def answers(said: list[Item]) -> list[bool]:
     return [item.enough for item in said if isinstance(item, PreemptAnswer)]
+
+
+@pytest.mark.parametrize("shape", [{}, {"array": ArrayRange(0, 1)}, {"gang": Gang(nodes=2)}], ids=str)
+def test_preempted_job_that_must_not_rerun_ends(shape: dict[str, object]) -> None:
+    cluster = tiered(nodes=2 if shape else 1)
+    low = cluster.submit("n1", spec(on_lost=OnLost.FAIL, **shape))
+    cluster.run(3)
+    cluster.submit("n1", spec("high", time_limit_s=20.0))
+    cluster.run(60)
+    tasks = cluster.agent("n1").job(low).tasks
+    assert {each.attempt for each in tasks} == {1}
+    (preempted,) = [each for each in tasks if each.state is State.LOST]
+    assert preempted.reason.startswith("preempted on")
+
+
+@pytest.mark.parametrize(("on_lost", "attempts"), [(OnLost.FAIL, 1), (OnLost.REQUEUE, 2)])
+def test_gang_restarts_after_a_member_failed_to_start_only_if_it_may_rerun(on_lost: OnLost, attempts: int) -> None:
+    cluster = tiered(nodes=3)
+    gang = cluster.submit("n1", spec(on_lost=on_lost, gang=Gang(nodes=2)))
+    cluster.run(3)
+    host = cluster.world.hosts[task(cluster, gang, 1).node]
+    host._end_container(AllocationId(gang, 1, 1), Result(error="no space left", unfit=True))
+    cluster.run(60)
+    assert task(cluster, gang).attempt == attempts

@@ -1,0 +1,17 @@
+"""A preempted job that was submitted with --no-requeue is shown as in Slurm."""
+
+from __future__ import annotations
+
+import pytest
+
+from node.slurm.jobs import lines
+
+
+@pytest.mark.parametrize("array", ["", "0"])
+@pytest.mark.parametrize(
+    ("reason", "state"), [("preempted on n1 for job 2001 (tier 10)", "PREEMPTED"), ("n1 is lost", "NODE_FAIL")]
+)
+def test_state_distinguishes_preemption_from_node_failure(array: str, reason: str, state: str) -> None:
+    task = {"index": 0, "state": "lost", "node": "n1", "reason": reason}
+    (line,) = lines({"id": 1001, "state": "lost", "asked": {"array": array}, "listed": [task]})
+    assert line.state == state
