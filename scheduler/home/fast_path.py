@@ -51,14 +51,12 @@ class FastPath(HomePart):
     def place(self, fx: Effects, job: Job) -> None:
         """Ask nodes for as many of the job's tasks as find a place by our own view."""
         count = min(job.placeable, BATCH_MAX)
-        if not count:
+        if not count or self._quotas.demands(job):  # Only the leader knows how much of a quota is left.
             return
         if job.spec.gang is not None:
             self._gangs.place_now(fx, job)
             return
         images = image_prefixes(job.spec.image_digest)
-        if self._quotas.demands(job):
-            return
         required = (*self._job_policy.constraints(job.spec, fx.now), *not_unfit(job))
         if job.spec.placement.one_by_one:
             self._place_evenly(fx, job, required, count, images)

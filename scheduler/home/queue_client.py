@@ -17,8 +17,8 @@ from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.unfit_nodes import not_unfit
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.gossip import Leads
-from scheduler.model.job import Constraint, JobSpec
-from scheduler.model.messages import Draws, OrderDeclined, PendingJob, PendingJobStatus, PlaceGang, PlaceTasks, SyncDone
+from scheduler.model.job import Constraint
+from scheduler.model.messages import OrderDeclined, PendingJob, PendingJobStatus, PlaceGang, PlaceTasks, SyncDone
 from scheduler.model.resources import Resources
 from scheduler.placement import image_locality
 from scheduler.placement.cluster_view import claim_key
@@ -203,7 +203,7 @@ class QueueClient(Part):
                 self._pending_jobs.acknowledge(leader, job_id)
                 continue
             queue_status, spec = job.queue_status, job.spec
-            demands = _of_unit(self._quotas.demands(job), spec)
+            demands = self._quotas.demands(job)
             self._quotas.send_now(fx, leader, [name for name, _ in demands])
             item = PendingJob(
                 job=job_id,
@@ -228,9 +228,3 @@ class QueueClient(Part):
                 tier=self._job_policy.tier(spec),
             )
             fx.send(leader, item)
-
-
-def _of_unit(demands: Draws, spec: JobSpec) -> Draws:
-    """What the job waits for as a unit: a task, or a whole gang."""
-    tasks = spec.gang.nodes * spec.gang.tasks_per_node if spec.gang else 1
-    return tuple((name, amount * tasks) for name, amount in demands) if tasks > 1 else demands

@@ -18,28 +18,29 @@ class QuotaReporter(Part):
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
-        self._demands: dict[int, tuple[Draws, int]] = {}
+        self._demands: dict[int, Draws] = {}
         self._sums: dict[str, Resources] = {}
         self._version = 0
         self._sent: dict[str, int] = {}
         self._usage: Retransmitter[Hashable] = self._retransmitter("quota_usage", self._send_pending)
 
     def demands(self, job: Job) -> Draws:
+        """Return the quotas that one task of the job needs, or its whole gang."""
         return quota_demands(self._settings, job.record.owner, job.spec)
 
     def update_job(self, job: Job) -> None:
         """A job changed, or the settings did: bring its quota usage up to date."""
         live = job.slots
-        demands = self.demands(job) if live or job.id in self._demands else ()
-        old = self._demands.get(job.id, ((), 0))
-        if (demands if live else (), live) == old:
+        used = quota_demands(self._settings, job.record.owner, job.spec, live) if live else ()
+        old = self._demands.get(job.id, ())
+        if used == old:
             return
-        for (names, count), sign in ((old, -1), ((demands, live), 1)):
-            for name, amount in names:
-                self._sums[name] = self._sums.get(name, Resources()) + amount * (sign * count)
+        for draws, sign in ((old, -1), (used, 1)):
+            for name, amount in draws:
+                self._sums[name] = self._sums.get(name, Resources()) + amount * sign
                 self._usage.send(self._view.leader, name)
-        if live and demands:
-            self._demands[job.id] = (demands, live)
+        if used:
+            self._demands[job.id] = used
         else:
             self._demands.pop(job.id, None)
 

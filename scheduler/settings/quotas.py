@@ -19,23 +19,30 @@ def charged_account(settings: ClusterSettings, owner: str, account: str) -> str:
     return user.account if user is not None else ""
 
 
-def quota_demands(settings: ClusterSettings, owner: str, spec: JobSpec) -> Draws:
-    """Return the quotas that a job's tasks draw on: (name, amount of one task)."""
+def quota_demands(settings: ClusterSettings, owner: str, spec: JobSpec, tasks: int | None = None) -> Draws:
+    """Return (name, amount) for each quota that `tasks` tasks of a job use together.
+
+    The default for `tasks` is the number that start together: one task, or a whole gang.
+    """
     if settings.empty and not spec.queueing.licences:
         return ()
-    return tuple(_draws(settings, owner, spec))
+    if tasks is None:
+        tasks = spec.gang.size if spec.gang is not None else 1
+    return tuple(_draws(settings, owner, spec, tasks))
 
 
-def _draws(settings: ClusterSettings, owner: str, spec: JobSpec) -> Iterator[tuple[str, Resources]]:
+def _draws(settings: ClusterSettings, owner: str, spec: JobSpec, tasks: int) -> Iterator[tuple[str, Resources]]:
     user = settings.get(User, owner) or settings.get(User, EVERYONE)
     if user is not None and _limits(user):
-        yield f"user/{owner}", _one_task(spec)
+        yield f"user/{owner}", _one_task(spec) * tasks
     name = charged_account(settings, owner, spec.queueing.account)
     account = settings.get(Account, name) if name else None
     if account is not None and _limits(account):
-        yield f"account/{name}", _one_task(spec)
+        yield f"account/{name}", _one_task(spec) * tasks
+    # A multi-node batch script runs once, so it needs its licences once, as in Slurm.
+    holders = 1 if spec.gang is not None and spec.has_leader else tasks
     for name, count in sorted(spec.queueing.licences.items()):
-        yield f"licence/{name}", Resources(0, 0, ((TASKS, count),))
+        yield f"licence/{name}", Resources(0, 0, ((TASKS, count * holders),))
 
 
 def _one_task(spec: JobSpec) -> Resources:
@@ -62,10 +69,9 @@ def quota_limit(settings: ClusterSettings, name: str) -> Resources | None:
 
 def beyond_limits(settings: ClusterSettings, owner: str, spec: JobSpec) -> Iterator[str]:
     """Name each quota that the job alone would exceed, so that it could never start."""
-    together = spec.gang.size if spec.gang is not None else 1
     for name, amount in quota_demands(settings, owner, spec):
         limit, licence = quota_limit(settings, name) or Resources(), name.startswith("licence/")
-        for dimension, need in (amount * together).items():
+        for dimension, need in amount.items():
             most = limit.get(dimension)
             if need > most and (most or licence):
                 unit = "" if dimension in ("cpu", TASKS) else f" of {dimension}"
