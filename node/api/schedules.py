@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 
 import msgspec
+import trio
 from msgspec.structs import replace
 
 from node.api.job_schema import JobBody, body_field, job_spec
@@ -70,7 +71,11 @@ async def list_schedules(context: RequestContext) -> list[ScheduleDocument]:
     """List the caller's schedules, or those of `owner`. Operators see all."""
     owner = context.owner_listed()
     requests = context.services.jobs.machine.parts.schedule_requests
-    return [document(view) for view in requests.views(owner, time.time())] if owner is not None else []
+    documents = []
+    for view in requests.views(owner, time.time()) if owner is not None else ():
+        documents.append(document(view))
+        await trio.lowlevel.checkpoint()  # Hundreds of schedules must not delay other requests.
+    return documents
 
 
 @route("GET /v1/schedules/{name}", OF_USER)
@@ -130,8 +135,9 @@ async def run(context: RequestContext) -> ScheduleDocument:
 
 
 async def _steer(context: RequestContext, step: ScheduleStep) -> ScheduleDocument:
-    key = "/".join(named(context))
-    return document(await context.services.jobs.ask(SteerSchedule(key, step, time.time(), context.principal.name)))
+    key, caller = "/".join(named(context)), context.principal
+    event = SteerSchedule(key, step, time.time(), caller.name, caller.operator)
+    return document(await context.services.jobs.ask(event))
 
 
 def document(view: ScheduleView) -> ScheduleDocument:

@@ -509,6 +509,7 @@ class SteerSchedule(Event, frozen=True, gc=False):
     step: ScheduleStep
     unix_s: float
     by: str = ""
+    operator: bool = False
 
 
 class Timer(Event, frozen=True, gc=False):

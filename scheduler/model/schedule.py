@@ -60,6 +60,7 @@ class Schedule(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     done: int = 0
     runs: tuple[Run, ...] = ()
     source: str = ""
+    paused_by_operator: bool = False
 
     @property
     def key(self) -> str:
@@ -85,9 +86,13 @@ class ScheduleView(msgspec.Struct, frozen=True, gc=False):
     doing: str = ""
 
 
-def run_key(name: str, unix_s: int) -> str:
-    """Return the submission key of a run: one job for a moment, however often it is submitted."""
-    return f"{_MARK}{name}{_MARK}{unix_s}"
+def run_key(name: str, unix_s: int, manual: int = 0) -> str:
+    """Return the idempotency key of a run, so that a scheduled time has at most one job.
+
+    `manual` numbers the runs that users start within one second, from 1. It is written as leading zeros because
+    earlier releases parse everything after the name as an integer.
+    """
+    return f"{_MARK}{name}{_MARK}{'0' * manual}{unix_s}"
 
 
 def run_of(submission_key: str) -> tuple[str, int]:

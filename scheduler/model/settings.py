@@ -148,7 +148,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
     """Raise InvalidSpec for the first thing that makes no sense."""
     kind, _, own = name.partition("/")
     require(kind in KINDS, "kind", kind, f"one of {', '.join(KINDS)}")
-    require(_NAME.fullmatch(own), "name", own, "1 to 63 letters, digits, '.', '_' or '-'")
+    require(_NAME.fullmatch(own), "name", own, "1 to 63 letters, digits, '.', '_' or '-', not starting with '.' or '-'")
     require(own != EVERYONE or kind == "user", "name", own, "* stands for everybody else among users alone")
     if value is None:
         return

@@ -37,6 +37,7 @@ SPEC_BYTES_MAX = 65_536
 """The most bytes of an encoded spec, which is sent with every admission. A message between nodes holds many."""
 AMOUNT_MAX = 1 << 60
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+NAME_EXPECTED = "1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
 _PLAIN = JobSpec(name="plain", argv=("true",), request=Resources(1, MEMORY_BYTES_MIN))
 _LABEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,62}")
 
@@ -47,7 +48,7 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
     `known`: one that can. If the spec differs from it only in name, command and environment, as most in a list of jobs
     do, only these are checked.
     """
-    _require(_NAME.fullmatch(spec.name), "name", spec.name, "use 1 to 63 letters, digits, '.', '_' or '-'")
+    _require(_NAME.fullmatch(spec.name), "name", spec.name, NAME_EXPECTED)
     _check_command(spec)
     _require(not any("\0" in each for each in spec.argv), "argv", spec.argv, "no NUL bytes")
     other = known is None or replace(known, name=spec.name, argv=spec.argv, env=spec.env) != spec

@@ -8,6 +8,7 @@ two runs; where fewer nodes are in reach, it waits. Votes also name the runs tha
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import ceil
@@ -82,6 +83,9 @@ class ScheduleController(Part):
         self._runs: dict[str, dict[int, int]] = {}
         """The unfinished runs that are jobs of this home, with their moments."""
         self._touched: dict[str, None] = {}
+        self._manual_unix_s = 0
+        self._manual_runs: Counter[str] = Counter()
+        """How often each schedule was started manually in the second `_manual_unix_s`."""
         self._settled_s = 0.0
         self._timers.handle(schedule=self.on_timer, schedule_keeper=self.definitions.succeed)
 
@@ -146,7 +150,15 @@ class ScheduleController(Part):
 
     # --- what the owner asks for
 
-    def start(self, fx: Effects, schedule: Schedule, unix_s: int, running: Iterable[int] = ()) -> Run:
+    def start_manually(self, fx: Effects, schedule: Schedule, unix_s: int) -> Run:
+        """Start an additional run. It gets a job of its own even if another run started in the same second."""
+        if unix_s != self._manual_unix_s:
+            self._manual_unix_s = unix_s
+            self._manual_runs.clear()
+        self._manual_runs[schedule.key] += 1
+        return self.start(fx, schedule, unix_s, manual=self._manual_runs[schedule.key])
+
+    def start(self, fx: Effects, schedule: Schedule, unix_s: int, running: Iterable[int] = (), manual: int = 0) -> Run:
         """Start a run, or say why not. Owners may do so at any time; for the schedule's moments there are votes."""
         spec, running = schedule.spec, list(running)
         if running and schedule.overlap is not Overlap.REPLACE:
@@ -156,7 +168,7 @@ class ScheduleController(Part):
                 return Run(unix_s, why=f"job {waits} still waits" if waits else f"job {running[-1]} still runs")
             after = (*spec.queueing.after, *(Dependency(After.ANY, each) for each in running))
             spec = replace(spec, queueing=replace(spec.queueing, after=after))
-        submission = SubmitJob(schedule.owner, spec, self._wall.unix_s(fx.now), run_key(schedule.name, unix_s))
+        submission = SubmitJob(schedule.owner, spec, self._wall.unix_s(fx.now), run_key(schedule.name, unix_s, manual))
         try:
             job_id = self._jobs.submit(fx, submission)
         except SchedulerError as error:
@@ -218,8 +230,8 @@ class ScheduleController(Part):
             schedule = replace(schedule, runs=runs)
             self.definitions.write(fx, key, schedule, noted=True)
         if schedule.overlap is Overlap.REPLACE:
-            newest = max((each.unix_s for each in schedule.runs if each.job), default=0)
-            self._jobs.end(fx, *(id_ for id_, moment in self._runs.get(key, {}).items() if moment < newest))
+            newest = max(((each.unix_s, each.job) for each in schedule.runs if each.job), default=(0, 0))
+            self._jobs.end(fx, *(id_ for id_, moment in self._runs.get(key, {}).items() if (moment, id_) < newest))
         if schedule.keeper == self._me and not schedule.paused and self.definitions.can_keep(self._me):
             self._look(fx, schedule, unix_s)
         else:

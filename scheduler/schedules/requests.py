@@ -5,22 +5,22 @@ Any node carries them out, and the schedule's keeper goes on with what it then i
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import msgspec
 from msgspec.structs import replace
 
 from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
-from scheduler.model.errors import NotPossible
+from scheduler.model.errors import ForOperators, NotPossible
 from scheduler.model.events import ScheduleStep, SetSchedule, SteerSchedule, SubmitJob
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.notice import NoticeKind
-from scheduler.model.schedule import RUNS_KEPT, ScheduleView
+from scheduler.model.schedule import RUNS_KEPT, Schedule, ScheduleView
 from scheduler.model.spec.part import require
 from scheduler.model.validate import validate
 from scheduler.schedules.controller import ScheduleController
-from scheduler.schedules.times import Times
+from scheduler.schedules.times import Times, canonical
 from scheduler.settings.shared import Part, Shared
 
 BYTES_MAX = 256 << 10
@@ -28,6 +28,7 @@ TEXT_MAX = 200
 LATE_S = 3.0
 """A run that is due starts within this time, if its keeper reaches enough nodes."""
 AHEAD = 10
+_STARTING_STEPS = (ScheduleStep.RESUME, ScheduleStep.RUN)
 
 
 class ScheduleRequests(Part):
@@ -45,6 +46,9 @@ class ScheduleRequests(Part):
         old = self._definitions.get(wanted.key)
         validate(replace(wanted.spec, name=wanted.name))
         require(len(wanted.every) <= TEXT_MAX, "every", wanted.every[:TEXT_MAX], f"{TEXT_MAX} characters at most")
+        wanted = replace(wanted, every=canonical(wanted.every))
+        if old is not None and old.paused_by_operator:
+            wanted = replace(wanted, paused=True, paused_by_operator=True)
         if old is not None and event.new:
             raise NotPossible(f"schedule {wanted.name} is there already: say its name to change it, or another one")
         same = old is not None and (old.every, old.timezone) == (wanted.every, wanted.timezone)
@@ -70,9 +74,11 @@ class ScheduleRequests(Part):
     def on_steer(self, fx: Effects, event: SteerSchedule) -> ScheduleView:
         """Pause a schedule, resume it, run it now or remove it; its jobs are left alone."""
         schedule = self._definitions.known(event.key)
+        if schedule.paused_by_operator and not event.operator and event.step in _STARTING_STEPS:
+            raise ForOperators(f"schedule {schedule.name} was paused by an operator; ask an operator to resume it")
         match event.step:
             case ScheduleStep.RUN:
-                run = self._controller.start(fx, schedule, int(event.unix_s))
+                run = self._controller.start_manually(fx, schedule, int(event.unix_s))
                 if not run.job:
                     raise NotPossible(f"it can't run: {run.why}")
                 new = replace(schedule, runs=(*schedule.runs, run)[-RUNS_KEPT:])
@@ -83,7 +89,9 @@ class ScheduleRequests(Part):
                 return view
             case _:
                 paused = event.step is ScheduleStep.PAUSE
-                new = replace(schedule, paused=paused, done=max(schedule.done, int(event.unix_s)))
+                locked = paused and (schedule.paused_by_operator or (event.operator and event.by != schedule.owner))
+                done = max(schedule.done, int(event.unix_s))
+                new = replace(schedule, paused=paused, paused_by_operator=locked, done=done)
                 text = "is paused" if paused else "goes on"
                 self._controller.tell(fx, schedule, NoticeKind.SCHEDULE_CHANGED, text, event.by)
         self._definitions.write(fx, event.key, new, AHEAD)
@@ -91,14 +99,21 @@ class ScheduleRequests(Part):
 
     def view(self, key: str, unix_s: float) -> ScheduleView:
         """Return a schedule as this node sees it; raises UnknownSchedule."""
-        schedule = self._definitions.known(key)
+        return self._view_of(self._definitions.known(key), unix_s)
+
+    def _view_of(self, schedule: Schedule, unix_s: float) -> ScheduleView:
         if schedule.paused:
-            return ScheduleView(schedule, 0)
+            return ScheduleView(schedule, 0, "only an operator can resume it" if schedule.paused_by_operator else "")
         times = Times(schedule.every, schedule.timezone, schedule.born)
         due = times.last(unix_s - LATE_S, schedule.done)
         doing = f"the run for {format_time(due)} waits until more than half of the nodes are in reach" if due else ""
         return ScheduleView(schedule, times.next(unix_s), doing)
 
-    def views(self, owner: str, unix_s: float) -> list[ScheduleView]:
-        """Return the schedules of a user ("": of all) by key."""
-        return [self.view(key, unix_s) for key in sorted(each.key for each in self._definitions.all(owner))]
+    def views(self, owner: str, unix_s: float) -> Iterator[ScheduleView]:
+        """Return the schedules of a user ("": of all), sorted by key.
+
+        A view takes about a millisecond, so each is computed on demand from a snapshot. The caller may handle other
+        events between two views.
+        """
+        schedules = sorted(self._definitions.all(owner), key=lambda each: each.key)
+        return (self._view_of(each, unix_s) for each in schedules)

@@ -20,6 +20,11 @@ _DAYS = {
     "hour": "{minute} * * * *", "day": "{time} * * *", "week": "{time} * * 0", "month": "{time} 1 * *",
     "year": "{time} 1 1 *", "weekday": "{time} * * 1-5", "weekend": "{time} * * 0,6",
 }  # fmt: skip
+_ADVERBS = {
+    "hourly": "hour", "daily": "day", "weekly": "week", "monthly": "month", "yearly": "year", "annually": "year",
+    "weekdays": "weekday", "weekends": "weekend",
+}  # fmt: skip
+_WEEKDAYS = ("sundays", "mondays", "tuesdays", "wednesdays", "thursdays", "fridays", "saturdays")
 _CRON_WORDS = {
     "@hourly": "hour", "@daily": "day", "@midnight": "day", "@weekly": "week", "@monthly": "month", "@yearly": "year",
     "@annually": "year", "@elevenses": "day@11:00", "@noon": "day@12:00", "@fika": "day@15:00",
@@ -31,7 +36,7 @@ class Times:
     """The moments of a schedule, in whole seconds since 1970; those of a period are counted from `born`."""
 
     def __init__(self, every: str, timezone: str, born: int) -> None:
-        """Raises InvalidSpec."""
+        """Raises InvalidSpec. Accepts all that any release has stored, so check new input with `canonical` first."""
         from zoneinfo import ZoneInfo  # few agents need these, and they are slow to come
 
         from cronsim import CronSim, CronSimError
@@ -76,11 +81,53 @@ class Times:
         return moment if moment > max(after, self._born) else 0
 
 
+def canonical(every: str) -> str:
+    """Return `every` in a spelling that has the same meaning in all releases, because any node may run a schedule.
+
+    For example, `monthly@04:00` becomes `month@04:00`, and `sat-sun` becomes `sat,sun`. Raises InvalidSpec for a word
+    that is neither a period nor a day of the week.
+    """
+    text = " ".join(every.lower().split())
+    fields = text.split()
+    if len(fields) == 5:
+        days = _split_wrapping_ranges(fields[4])
+        return every if days == fields[4] else " ".join((*fields[:4], days))
+    words = _WORDS.fullmatch(text)
+    if words is None:
+        return every
+    days = _ADVERBS.get(words[1], words[1])
+    if days == "hour":
+        require(not int(words[2] or 0), "every", every, "hour@0:MINUTE, such as hour@0:15, to run every hour")
+    elif days not in _DAYS:
+        require(all(_weekday(word) is not None for word in re.split("[,-]", days)), "every", every, EXPECTED)
+        days = _split_wrapping_ranges(days)
+    return every if days == words[1] else days + text[words.end(1) :]
+
+
+def _weekday(word: str) -> int | None:
+    """Return the number of a weekday (Sunday is 0) from its name or an abbreviation, or None for other words."""
+    names = (number for number, name in enumerate(_WEEKDAYS) if len(word) >= 3 and name.startswith(word))
+    return next(names, 3 if word == "weds" else None)
+
+
+def _split_wrapping_ranges(days: str) -> str:
+    """Replace each range of weekday names that passes the end of cron's week, such as `fri-mon`, with a list."""
+    parts = []
+    for part in days.split(","):
+        first, last = map(_weekday, part.partition("-")[::2])
+        if first is not None and last is not None and first > last:
+            parts += [_WEEKDAYS[day % 7][:3] for day in range(first, last + 8)]
+        else:
+            parts.append(part)
+    return ",".join(parts)
+
+
 def _cron(text: str) -> str:
     """Return the cron expression that plain words stand for; other text as it is."""
     words = _WORDS.fullmatch(text)
     if words is None:
         return text
-    days, hour, minute = words[1], int(words[2] or 0), int(words[3] or 0)
-    weekdays = re.sub(r"([a-z]{3})[a-z]*", r"\1", days)  # as cron has them
+    days, hour, minute = _ADVERBS.get(words[1], words[1]), int(words[2] or 0), int(words[3] or 0)
+    # Earlier releases stored any word that begins like a weekday, and these schedules must still run.
+    weekdays = re.sub(r"([a-z]{3})[a-z]*", r"\1", days)
     return _DAYS.get(days, f"{{time}} * * {weekdays}").format(time=f"{minute} {hour}", minute=minute)

@@ -24,7 +24,7 @@ from scheduler.model.job_id import home_number
 from scheduler.model.messages import Admit, BindRange, EndedAck
 from scheduler.model.ranges import NumbersIn, size
 from scheduler.model.resources import WHOLE, Resources
-from scheduler.model.schedule import run_of
+from scheduler.model.schedule import run_key, run_of
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
@@ -176,7 +176,8 @@ class Checkers:
             )
             self._named[record.id] = name
         schedule, moment = run_of(record.key)
-        if schedule and self._runs.setdefault((record.owner, schedule, moment), record.id) != record.id:
+        scheduled = schedule and record.key == run_key(schedule, moment)  # Manual runs may share a second.
+        if scheduled and self._runs.setdefault((record.owner, schedule, moment), record.id) != record.id:
             self.report_violation("one run a moment", f"{node} starts another run of {schedule} for {moment}")
         old = disk[JOBS].get(change.key)
         if old is not None and _job.decode(old).cancelled and not _job.decode(change.value).cancelled:

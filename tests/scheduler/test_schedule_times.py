@@ -12,7 +12,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from scheduler.schedules.times import Times
+from scheduler.model.errors import InvalidSpec
+from scheduler.schedules.times import Times, canonical
 
 BERLIN = ZoneInfo("Europe/Berlin")
 ZONES = ("America/Sao_Paulo", "Asia/Kolkata", "Europe/Berlin", "UTC")
@@ -123,3 +124,29 @@ def test_periods_are_counted_from_the_beginning_and_words_mean_what_cron_has():
         ("@noon", "0 12 * * *"),
     ):  # fmt: skip
         assert moments(Times(words, "UTC", 0), 10**9, 9) == moments(Times(cron, "UTC", 0), 10**9, 9), words
+
+
+@pytest.mark.parametrize(
+    ("typed", "stored", "cron"),
+    [
+        ("monthly", "month", "0 0 1 * *"), ("Daily@03:05", "day@03:05", "5 3 * * *"), ("weekly", "week", "0 0 * * 0"),
+        ("hourly", "hour", "0 * * * *"), ("yearly", "year", "0 0 1 1 *"), ("sat-sun", "sat,sun", "0 0 * * 0,6"),
+        ("wed,fri-mon@9:00", "wed,fri,sat,sun,mon@9:00", "0 9 * * 0,1,3,5,6"),
+        ("0 9 * * SAT-SUN", "0 9 * * sat,sun", "0 9 * * 0,6"), ("Mondays,thurs", "Mondays,thurs", "0 0 * * 1,4"),
+        ("0 9 * * MON#1", "0 9 * * MON#1", "0 9 * * 1#1"), ("@monthly", "@monthly", "0 0 1 * *"),
+    ],
+)  # fmt: skip
+def test_words_are_stored_in_a_spelling_that_all_releases_understand(typed: str, stored: str, cron: str):
+    assert canonical(typed) == stored
+    assert moments(Times(stored, "UTC", 0), 10**9, 9) == moments(Times(cron, "UTC", 0), 10**9, 9)
+
+
+@pytest.mark.parametrize("every", ["sunrise", "months", "mon-fried", "mo", "mon,", "wedding@10:00", "hour@3:15"])
+def test_unknown_words_are_refused(every: str):
+    with pytest.raises(InvalidSpec):
+        canonical(every)
+
+
+@pytest.mark.parametrize(("stored", "cron"), [("sunrise", "0 0 * * 0"), ("monthly", "0 0 1 * *")])
+def test_words_stored_by_earlier_releases_still_run(stored: str, cron: str):
+    assert moments(Times(stored, "UTC", 0), 10**9, 9) == moments(Times(cron, "UTC", 0), 10**9, 9)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from scheduler.model.actions import Send
 from scheduler.model.codec import decode, encode
-from scheduler.model.errors import InvalidSpec, UnknownSchedule
+from scheduler.model.errors import ForOperators, InvalidSpec, UnknownSchedule
 from scheduler.model.events import MessagesReceived, ScheduleStep, SetAccepting, SetSchedule, SteerSchedule
 from scheduler.model.job import JobKind, State
 from scheduler.model.messages import VoteAsked, Voted
@@ -249,3 +249,34 @@ def test_what_was_removed_on_the_other_side_of_a_partition_stays_removed():
     for node in cluster.world.hosts:
         with pytest.raises(UnknownSchedule):
             cluster.show(node)
+
+
+def test_owner_cannot_restart_a_schedule_that_an_operator_paused():
+    cluster = Scheduled()
+    cluster.set()
+    host = cluster.world.hosts["n2"]
+    cluster.ask(SteerSchedule(KEY, ScheduleStep.PAUSE, host.unix(), "olga", operator=True))
+    cluster.steer(ScheduleStep.PAUSE)
+    assert cluster.set("20s").schedule.paused
+    for step in (ScheduleStep.RESUME, ScheduleStep.RUN):
+        with pytest.raises(ForOperators):
+            cluster.agent("n2").handle(host.clock(), SteerSchedule(KEY, step, host.unix(), "ana"))
+    cluster.ask(SteerSchedule(KEY, ScheduleStep.RESUME, host.unix(), "olga", operator=True))
+    cluster.steer(ScheduleStep.PAUSE)
+    assert not cluster.steer(ScheduleStep.RESUME).schedule.paused
+
+
+def test_manual_runs_in_the_same_second_get_a_job_each():
+    cluster = Scheduled()
+    assert cluster.set("monthly").schedule.every == "month"
+    run = SteerSchedule(KEY, ScheduleStep.RUN, cluster.world.hosts["n1"].unix())
+    cluster.ask(run)
+    assert len({each.job for each in cluster.ask(run).schedule.runs}) == 2
+
+
+def test_listing_continues_when_a_schedule_is_removed_meanwhile():
+    cluster = Scheduled()
+    cluster.set()
+    views = cluster.agent("n1").parts.schedule_requests.views("ana", cluster.world.hosts["n1"].unix())
+    cluster.steer(ScheduleStep.REMOVE)
+    assert next(views).schedule.key == KEY
