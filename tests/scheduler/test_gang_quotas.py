@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from scheduler.model.events import CancelJob
+from scheduler.model.events import CancelJob, ResourcesMeasured
 from scheduler.model.job import State
+from scheduler.model.resources import Resources
 from scheduler.model.settings import Licence, User
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.spec.script import Script
+from scheduler.placement.requirements import requirements
 from tests.scheduler.test_preemption import put
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
@@ -43,6 +45,10 @@ def test_multi_node_batch_script_uses_its_licence_once() -> None:
     cluster = Cluster(run_mean_s=1e6)
     put(cluster, "licence/solver", Licence(count=2))
     script = replace(LICENSED, argv=(), script=Script(text="#!/bin/sh\n"), gang=Gang(nodes=3))
-    assert script.has_leader
+    labels = tuple((each.key, each.values[0]) for each in requirements(script))
+    for host in cluster.world.hosts.values():
+        host.labels = (*host.labels, *labels)
+        host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
+    cluster.run(10)
     jobs = [cluster.submit("n1", each) for each in (script, LICENSED, LICENSED)]
     assert states(cluster, *jobs) == [State.RUNNING, State.RUNNING, State.PENDING]
