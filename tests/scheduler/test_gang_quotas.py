@@ -45,7 +45,7 @@ def test_multi_node_batch_script_uses_its_licence_once() -> None:
     cluster = Cluster(run_mean_s=1e6)
     put(cluster, "licence/solver", Licence(count=2))
     script = replace(LICENSED, argv=(), script=Script(text="#!/bin/sh\n"), gang=Gang(nodes=3))
-    labels = tuple((each.key, each.values[0]) for each in requirements(script))
+    labels = tuple((each.label, each.values[0]) for each in requirements(script))
     for host in cluster.world.hosts.values():
         host.labels = (*host.labels, *labels)
         host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
