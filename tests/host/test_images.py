@@ -142,10 +142,12 @@ async def test_root_keeps_owners_setuid_and_capabilities(store: ImageStore, sour
     assert stat.S_IMODE((rootfs / "bin/su").stat().st_mode) == 0o6755
     assert (rootfs / "bin/su").stat().st_gid == 42
     assert (rootfs / "etc/mtab").lstat().st_uid == 7
-    assert os.getxattr(rootfs / "empty", "security.capability") == capability
+    not_effective = b"\0" + capability[1:]
+    assert os.getxattr(rootfs / "empty", "security.capability") == not_effective
+    assert capability in b"".join([piece async for piece in store.export(image.digest)])
     other = await ImageStore.open(tmp_path / "other")
     await other.import_tar("base", store.export(image.digest))
-    assert os.getxattr(other.rootfs(image.digest) / "empty", "security.capability") == capability
+    assert os.getxattr(other.rootfs(image.digest) / "empty", "security.capability") == not_effective
 
 
 async def test_the_usual_devices_of_a_distribution_are_left_out(store: ImageStore, source: Path) -> None:

@@ -330,7 +330,7 @@ async def test_a_directory_that_is_sent_keeps_pipes_and_capabilities(tmp_path: P
     root = store.rootfs(image.digest)
     assert (root / "queue").is_fifo()
     if os.geteuid() == 0:
-        assert os.getxattr(root / "bin/ping", "security.capability") == capability
+        assert os.getxattr(root / "bin/ping", "security.capability") == b"\0" + capability[1:]
 
 
 async def test_what_an_image_does_not_keep_of_its_files_is_said(tmp_path: Path) -> None:

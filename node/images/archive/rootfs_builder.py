@@ -273,7 +273,7 @@ class RootfsBuilder:
             os.fchown(file_fd, *_owners_on_disk(node))
             os.fchmod(file_fd, node.mode)
             if node.capability:
-                os.setxattr(file_fd, "security.capability", node.capability)
+                os.setxattr(file_fd, "security.capability", _capability_on_disk(node.capability))
         else:
             os.fchmod(file_fd, node.mode & 0o777 | 0o400)
         os.utime(file_fd, (node.mtime_s, node.mtime_s))
@@ -352,6 +352,16 @@ class RootfsBuilder:
 def joined(folder: bytes, name: bytes) -> bytes:
     """Return the path of what is called so in a directory, b"" for the root."""
     return folder + b"/" + name if folder else name
+
+
+def _capability_on_disk(capability: bytes) -> bytes:
+    """Return a file capability without its "effective" flag, the lowest bit of its first byte.
+
+    With that flag, the kernel refuses to execute a program if the container lacks one of its capabilities. Debian's
+    `ping` has CAP_NET_RAW but works without it. The flag grants nothing here, because containers run with
+    no_new_privs. The image's listing keeps the original value, so digests and exports do not change.
+    """
+    return bytes([capability[0] & ~1]) + capability[1:]
 
 
 def _owners_on_disk(node: Node) -> tuple[int, int]:
