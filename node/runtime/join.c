@@ -3,7 +3,8 @@
  *
  *   LD_PRELOAD=join.so [FOFOCA_FIRST=1] lxc-execute ...
  *   LD_PRELOAD=join.so FOFOCA_GROUPS=FILE:... FOFOCA_MONITOR=FILE:... FOFOCA_READY=PIPE FOFOCA_MADE=FD lxc-execute ...
- *   LD_PRELOAD=join.so FOFOCA_GROUPS=[FILE:...] [FOFOCA_WORKDIR=PATH] lxc-attach ...     also says plainly why a command can't be executed
+ *   LD_PRELOAD=join.so FOFOCA_GROUPS=[FILE:...] [FOFOCA_WORKDIR=PATH] [FOFOCA_OWNER=UID] lxc-attach ...
+ *                                                              also reports why a command cannot be executed
  *   LD_PRELOAD=join.so FOFOCA_GROUPS=? lxc-execute             ends with 2: it can be loaded into that
  *
  * lxc-execute's first process is an init that forks for the command, which so is process 2; programs that supervise others
@@ -28,11 +29,13 @@
  * LXC makes these calls at the same places from 5.0.0 to 6.0.6; 7.0 knows no version 1. Its own setting for the first of
  * them, `lxc.cgroup.use`, is read from /etc/lxc/lxc.conf alone, and so holds for all containers of the host. */
 #define _GNU_SOURCE
+#include <asm/ioctls.h>
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
 #include <sched.h>
+#include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -47,7 +50,7 @@ extern void lxc_container_new(void) __attribute__((weak));   /* there in LXC's o
 
 static int groups[GROUPS_MAX], count, joined, enters, first, is_set_up, killed_by, ready = -1;
 static pid_t monitor;
-static const char *workdir;
+static const char *workdir, *owner;
 
 static int open_all(const char *list, int *found) { /* who executes itself once more needs the list as it is */
     char path[PATH_MAX];
@@ -67,6 +70,32 @@ static int join(const int *found, int number) {
     return 0;
 }
 
+/* Opening /dev/stdout checks the permissions of the pipe or terminal behind it. The host's root creates both, and the
+ * container has no id for that user, so they are given to the command's user (FOFOCA_OWNER, a host uid). */
+static void give_to_owner(int fd) {
+    if (owner && fchownat(fd, "", strtoul(owner, NULL, 10), -1, AT_EMPTY_PATH) < 0) { /* the descriptor still works, but cannot be reopened */ }
+}
+
+static void give_pipes_to_owner(void) {
+    struct stat status;
+    for (int fd = 0; fd <= 2; fd++)
+        if (fstat(fd, &status) == 0 && S_ISFIFO(status.st_mode)) give_to_owner(fd);
+}
+
+/* lxc-attach would then give them to the user that it switches to. That is root if the launcher switches users later. */
+int fchown(int fd, uid_t user, gid_t group) {
+    return owner && fd >= 0 && fd <= 2 ? 0 : syscall(SYS_fchownat, fd, "", user, group, AT_EMPTY_PATH);
+}
+
+int ioctl(int fd, unsigned long request, ...) {    /* lxc-attach opens a new terminal in the container with TIOCGPTPEER */
+    va_list arguments;
+    va_start(arguments, request);
+    int result = syscall(SYS_ioctl, fd, request, va_arg(arguments, void *));
+    va_end(arguments);
+    if (result >= 0 && request == TIOCGPTPEER) give_to_owner(result);
+    return result;
+}
+
 __attribute__((constructor)) static void begin(void) {
     const char *list = getenv("FOFOCA_GROUPS"), *own = getenv("FOFOCA_MONITOR"), *told = getenv("FOFOCA_READY");
     const char *made = getenv("FOFOCA_MADE");
@@ -83,6 +112,7 @@ __attribute__((constructor)) static void begin(void) {
     if (join(monitors, number) < 0) _exit(NOT_JOINED);
     while (number) close(monitors[--number]);
     enters = !told, workdir = getenv("FOFOCA_WORKDIR");
+    if (enters) owner = getenv("FOFOCA_OWNER"), give_pipes_to_owner();
     if (enters) return;                            /* lxc-attach executes itself once more, and needs them again */
     if ((ready = open(told, O_WRONLY | O_NONBLOCK | O_CLOEXEC)) < 0) _exit(NOT_JOINED);
     unsetenv("LD_PRELOAD"), unsetenv("FOFOCA_GROUPS"), unsetenv("FOFOCA_MONITOR"), unsetenv("FOFOCA_READY"), unsetenv("FOFOCA_MADE");

@@ -14,8 +14,10 @@ from typing import Any
 import pytest
 import trio
 
+from node.allocations.exec_process import ExecRequest, Holders, Session
 from node.runtime.errors import EnterError
 from node.runtime.lxc.runtime import LxcRuntime
+from node.runtime.session_holder import END, READ, RUNS
 from node.runtime.spec import ContainerSpec
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
@@ -154,3 +156,22 @@ async def test_a_copy_that_outlives_its_container_reaches_no_other(
     listing = await trio.run_process(words, capture_stdout=True, stdin=b"")
     assert b"etc" in listing.stdout
     assert b"planted" not in listing.stdout
+
+
+@pytest.mark.parametrize("user", [{}, {"user": (1234, 50)}, {"user": (1234, 50), "groups": (44, 109)}])
+async def test_command_can_open_its_standard_streams_by_path(
+    lxc_runtime: LxcRuntime, busybox_image: Path, tmp_path: Path, user: dict[str, Any]
+) -> None:
+    await started(lxc_runtime, spec(busybox_image, "exec sleep 60", **user))
+    line = ": </dev/stdin && : >/dev/stderr && echo opened $TERM >/dev/stdout"
+    holders = Holders(tmp_path)
+    for tty, expected in ((False, b"opened"), (True, b"opened xterm")):
+        words = [*lxc_runtime.entrance("1.1.1", tty=tty).command, "sh", "-c", line]
+        await holders.start(f"{tty}", words, Session("ana", "1.1.1", 60, 0.0), ExecRequest(tty=tty))
+        code, output, errors = RUNS, b"", b""
+        while code == RUNS:
+            code, more, more_errors = await holders.ask(f"{tty}", READ, len(output), len(errors), 10.0)
+            output, errors = output + more, errors + more_errors
+        await holders.ask(f"{tty}", END)
+        assert (code, output.strip(), errors) == (0, expected, b"")
+    holders.close()

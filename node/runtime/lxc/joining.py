@@ -102,8 +102,12 @@ class Joining:
             if group is not None and not unified:
                 yield f"{group}/{OWN_GROUP}/{file}", value
 
-    def environment(self, name: str, workdir: str) -> tuple[str, ...]:
-        """Return the variables that make what enters a container join its groups, and begin where its command did."""
+    def environment(self, name: str, workdir: str, owner: int) -> tuple[str, ...]:
+        """Return the variables that configure join.c for lxc-attach.
+
+        The command joins the container's control groups and starts in `workdir`. Its pipes or its terminal belong to
+        the host uid `owner`.
+        """
         if self._built is None:
             return ()
         groups = (
@@ -111,7 +115,8 @@ class Joining:
             for hierarchy in self._cgroups.layout.hierarchies
             if self._library is not None
         )
-        return f"LD_PRELOAD={self._built}", f"FOFOCA_GROUPS={':'.join(groups)}", f"FOFOCA_WORKDIR={workdir}"
+        variables = {"GROUPS": ":".join(groups), "WORKDIR": workdir, "OWNER": owner}
+        return f"LD_PRELOAD={self._built}", *(f"FOFOCA_{key}={value}" for key, value in variables.items())
 
     def _made(self, hierarchy: Hierarchy | None) -> str:
         assert hierarchy is not None, "LXC does not run without (factory.py)"

@@ -423,7 +423,7 @@ class LxcRuntime(Runtime):
             raise EnterError(name, "it is frozen; `fofoca thaw` lets it go on")
         self._kept.changed(name)
         leave_to_nobody(directory.path)  # a copy may go on in there when the container has ended
-        variables = self._join.environment(container, spec.workdir)
+        variables = self._join.environment(container, spec.workdir, spec.command_host_ids[0])
         command = [*self._program, "--native"] if _is_native(spec) else [*self._program, "--with"] if variables else []
         command += [*variables, *self._attach, "-n", container]
         command += ["-f", str(directory.path / "config"), "-o", str(directory.path / "lxc.log"), "-l", "ERROR"]
@@ -433,7 +433,7 @@ class LxcRuntime(Runtime):
             return Entrance((*command, "--clear-env", "--", launcher.PROGRAM, "enter", launcher.ORDERS), (*files, ids))
         user = switched(spec).user
         command += ["--clear-env", "-u", str(user[0]), "-g", str(user[1])]
-        for key, value in {"PATH": DEFAULT_PATH, **dict(spec.env)}.items():
+        for key, value in {"PATH": DEFAULT_PATH, **({"TERM": "xterm"} if tty else {}), **dict(spec.env)}.items():
             command += ["-v", f"{key}={value}"]
         return Entrance((*command, "--", *before_command(spec)), (*files, "0:0"))
 
