@@ -86,6 +86,7 @@ def busybox_image() -> Iterator[Path]:
 def _make_busybox(top: Path) -> None:
     for name in ("bin", "dev", "proc", "sys", "tmp", "etc"):
         (top / name).mkdir()
+    (top / "tmp").chmod(0o1777)
     busybox = shutil.which("busybox")
     if busybox:
         shutil.copy(busybox, top / "bin/busybox")

@@ -137,6 +137,7 @@ def make_image(path: Path) -> Path:
         raise SystemExit("this benchmark needs busybox (package busybox-static)")
     for name in ("bin", "dev", "proc", "sys", "tmp", "etc"):
         (path / name).mkdir(parents=True)
+    (path / "tmp").chmod(0o1777)
     shutil.copy(busybox, path / "bin/busybox")
     (path / "bin/true").symlink_to("busybox")
     return path

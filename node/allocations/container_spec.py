@@ -101,10 +101,16 @@ def container_spec(
         warn_alone=spec.life.warn_alone,
         warn_steps=spec.is_batch_script and not spec.life.warn_alone,
         log_bytes_max=settings.log_bytes_max,
-        tmpfs_bytes=min(settings.tmpfs_bytes, limits["memory_bytes"] // TMPFS_SHARE_MAX or settings.tmpfs_bytes),
+        tmpfs_bytes=_tmpfs_bytes(settings, limits["memory_bytes"]),
         labels=labels_of(allocation),
         **limits,
     )
+
+
+def _tmpfs_bytes(settings: RuntimeSettings, memory_bytes: int) -> int:
+    """Return the size of the tmpfs that the operator configured for /tmp, or 0 if there is none."""
+    configured = settings.tmpfs_bytes or 0
+    return min(configured, memory_bytes // TMPFS_SHARE_MAX or configured)
 
 
 def _hostname(allocation: Allocation) -> str:

@@ -311,8 +311,14 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
         low=16 << 10,
         high=1 << 40,
     )
-    tmpfs_bytes: int = setting(
-        64 << 20, "Size of a container's /tmp; counts as the task's memory.", low=1 << 20, high=1 << 40
+    tmpfs_bytes: int | None = setting(
+        None,
+        "Mount a tmpfs of this size at each container's /tmp. Its files count as the task's memory, and it is limited "
+        "to half of that memory.",
+        unset="the root file system holds /tmp; with a read-only root, `--reuse` or systemd it is a tmpfs of half "
+        "the task's memory",
+        low=1 << 20,
+        high=1 << 40,
     )
     start_timeout_s: float = setting(
         30.0,

@@ -111,7 +111,17 @@ def _kernel(host: HostView) -> Iterator[Finding]:
     fix = "use a kernel with CONFIG_OVERLAY_FS"
     yield finding("overlay file system", _there(overlay), overlay, Severity.ERROR, meaning, fix)
     if overlay:
-        yield _layers(host)
+        layers = _layers(host)
+        yield layers
+        if layers.severity is not Severity.ERROR:
+            yield _directory_changes(host)
+
+
+def _directory_changes(host: HostView) -> Finding:
+    error = host.directory_changes_error()
+    meaning = "containers cannot remove or rename an image's directories, so `rm -r` and package managers fail"
+    fix = f"use Linux 5.11 or newer, and put {host.data_directory} on ext4, xfs or btrfs with user.* attributes enabled"
+    return finding("image directories", error or "can be changed", error is None, Severity.WARNING, meaning, fix)
 
 
 def _layers(host: HostView) -> Finding:

@@ -15,8 +15,10 @@ from pathlib import Path
 
 from node.host import lxc_release
 from node.host.errors import HostError
-from node.host.image_layers import layers_obstacle
+from node.host.idmap import MountError
+from node.host.image_layers import directory_changes_error, layers_obstacle
 
+USER_XATTR_SINCE = (5, 11)
 IDMAPPED_LAYERS = (5, 19)
 """The first Linux whose overlayfs takes them."""
 READ_BYTES_MAX = 1 << 20
@@ -98,6 +100,18 @@ class HostView:
         try:
             return layers_obstacle(self.nearest(self.data_directory), idmapped=idmapped)
         except (OSError, HostError) as error:
+            return str(error)
+
+    def directory_changes_error(self) -> str | None:
+        """Return why containers cannot remove or rename an image's directories, or None if they can.
+
+        Only root on the real host can probe this. Otherwise the kernel version decides.
+        """
+        if self.root != Path("/") or not self.is_root:
+            return f"Linux {self.release} has no overlayfs option userxattr" if self.kernel < USER_XATTR_SINCE else None
+        try:
+            return directory_changes_error(self.nearest(self.data_directory))
+        except (OSError, MountError) as error:
             return str(error)
 
     def closed_parent(self, path: str) -> str | None:

@@ -12,6 +12,8 @@ import shutil
 import stat
 import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
@@ -22,6 +24,16 @@ from node.host.idmap import IdMaps, MountError, keep_own
 
 PROBED_IDS = keep_own(100_000, 65_536)
 LAYERS = ("image", "shown", "upper", "work", "merged")
+TRIAL_DIRECTORY = "directory"
+USER_XATTR = "userxattr"
+OVERLAY_OPTIONS = (f"{USER_XATTR},uuid=null", USER_XATTR)
+"""Mount options for a root file system in a user namespace, in order of preference.
+
+In a user namespace overlayfs cannot write `trusted.*` attributes. Without `userxattr` (Linux 5.11), removing or
+renaming a directory fails with EIO or EXDEV. Since Linux 6.6, overlayfs also stores a UUID in a new upper layer, which
+then looks modified and cannot be reused. `uuid=null` prevents that. Older kernels reject the value and store no UUID.
+`uuid=off` is not used because it logs a kernel warning for each mount whose layers are on different file systems.
+"""
 
 
 def layers_obstacle(directory: Path, *, idmapped: bool) -> str | None:
@@ -33,22 +45,64 @@ def layers_obstacle(directory: Path, *, idmapped: bool) -> str | None:
 @cache
 def _layers_obstacle(_device: int, directory: str, idmapped: bool) -> str | None:
     """Cached for each file system while this process lives."""
+    try:
+        with _trial_overlay(directory, idmapped=idmapped):
+            return None
+    except MountError as error:
+        return str(error)
+
+
+def overlay_options(directory: Path) -> str:
+    """Return the first entry of OVERLAY_OPTIONS that this kernel accepts, or "" if it accepts none.
+
+    This call blocks for a few milliseconds. Raises OSError if it cannot create files in `directory`.
+    """
+    return _overlay_options(directory.stat().st_dev, str(directory))
+
+
+@cache
+def _overlay_options(_device: int, directory: str) -> str:
+    for options in OVERLAY_OPTIONS:
+        with suppress(MountError), _trial_overlay(directory, options):  # a refusal selects the next entry
+            return options
+    return ""
+
+
+def directory_changes_error(directory: Path) -> str | None:
+    """Return why containers with layers in `directory` cannot replace an image's directories, or None if they can.
+
+    overlayfs also mounts on a file system without `user.*` attributes, so only the operation itself reveals the
+    problem. This call blocks. Raises OSError if it cannot create files in `directory`.
+    """
+    options = overlay_options(directory)
+    if not options:
+        return f"overlayfs does not accept the option {USER_XATTR}"
+    with _trial_overlay(str(directory), options) as merged:
+        try:
+            (merged / TRIAL_DIRECTORY).rmdir()
+            (merged / TRIAL_DIRECTORY).mkdir()
+        except OSError as error:
+            return f"overlayfs cannot store its user.* attributes ({error.strerror})"
+    return None
+
+
+@contextmanager
+def _trial_overlay(directory: str, options: str = "", *, idmapped: bool = False) -> Iterator[Path]:
+    """Mount a temporary overlay whose image contains TRIAL_DIRECTORY, and yield its root. Raises MountError."""
     top = Path(tempfile.mkdtemp(prefix=".layers.", dir=directory))
     image, shown, upper, work, merged = (top / name for name in LAYERS)
     try:
-        for folder in (image, shown, upper, work, merged):
+        for folder in (image, image / TRIAL_DIRECTORY, shown, upper, work, merged):
             folder.mkdir()
         if idmapped:
             _show(image, shown)
-        options = f"lowerdir={shown if idmapped else image},upperdir={upper},workdir={work}"
-        mount_calls.mount("overlay", merged, options)
-    except MountError as error:
-        return str(error)
+        layers = f"lowerdir={shown if idmapped else image},upperdir={upper},workdir={work}"
+        mount_calls.mount("overlay", merged, f"{layers},{options}" if options else layers)
+        yield merged
     finally:
         for place in (merged, shown):
             mount_calls.detach(place)
         shutil.rmtree(top, ignore_errors=True)
-    return None
 
 
 def _show(image: Path, shown: Path) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from node.host.errors import HostError
 
 MODE = 0o755
+WORLD_WRITABLE = 0o1777
 
 
 class MountPointError(HostError):
@@ -27,6 +28,18 @@ def make_mount_points(layer: Path, images: Sequence[Path], targets: Iterable[str
     """
     for target in targets:
         _make_folder(layer, images, target, owner)
+
+
+def make_world_writable(layer: Path, images: Sequence[Path], target: str, owner: int) -> None:
+    """Give a top-level directory the mode 1777 in the layer, unless it already has that mode in the container.
+
+    Raises MountPointError, OSError.
+    """
+    name = target.strip("/")
+    status = _status(layer, name) or _below(images, name)
+    if status is None or stat.S_IMODE(status.st_mode) != WORLD_WRITABLE:
+        _make_folder(layer, images, target, owner, beside_images=True)
+        (layer / name).chmod(WORLD_WRITABLE)
 
 
 def make_file_points(layer: Path, images: Sequence[Path], shown: Iterable[tuple[Path, str]], owner: int) -> None:

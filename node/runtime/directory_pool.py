@@ -22,7 +22,7 @@ REWRITTEN = frozenset({"spec", "orders", "command", "config", "ready"})
 APPENDED = "lxc.log"
 """Kept while it is empty; it has content only after errors."""
 LAYER = "fs"
-OWN_FILES = frozenset({"hostname", "hosts", "resolv.conf"})
+OWN_FILES = frozenset({"hostname", "hosts", "mtab", "resolv.conf"})
 """Files in the container's /etc."""
 SECOND_NS = 1_000_000_000
 _numbers = count()

@@ -179,7 +179,8 @@ class ContainerSpec:
     log_bytes_max: int = 16 * 1024 * 1024
     """Per stream on disk; of a longer stream its head and its tail are kept."""
     tmpfs_bytes: int = 0
-    """Size of /tmp in memory, charged to the container; 0: /tmp is in the root file system."""
+    """The size of a tmpfs at /tmp, charged to the container. With 0, /tmp is part of the root file system, unless the
+    container needs a tmpfs there (see lxc/mounts.py)."""
     network: NetworkSpec | None = None
     """None: only loopback (runtimes with the feature "network")."""
     workdir: str = "/"

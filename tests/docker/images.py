@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import struct
 import subprocess
 import tarfile
 import tempfile
@@ -82,8 +81,6 @@ app:x:1000:1000:app:/home/app:/bin/sh
 nobody:x:65534:65534:nobody:/nonexistent:/usr/sbin/nologin
 """
 GROUP = "root:x:0:\ndaemon:x:1:\nstaff:x:50:app\nvideo:x:44:app\napp:x:1000:\nnogroup:x:65534:\n"
-MAY_BIND = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0).decode("latin-1")
-"""security.capability: cap_net_bind_service, permitted and effective."""
 
 
 class Image(NamedTuple):
@@ -126,6 +123,13 @@ SLOPPY = (
     folder("tmp/build", mode=0o755), file("tmp/build/out", "built\n"), file("dev/shm/table", "table\n"),
     folder("run/app", 1000), file("run/app/pid", "7\n", 1000), folder("var/cache/app"), file("var/cache/app/list"),
 )  # fmt: skip
+PACKAGES = tuple(f"usr/lib/{name}" for name in ("removed", "replaced", "moved", "upgraded", "emptied"))
+INSTALLED = (
+    *(each for top in PACKAGES for each in (folder(top), folder(f"{top}/data"), file(f"{top}/data/old", "old\n"))),
+    file("usr/lib/file"),
+    file("etc/app.conf", "key = old\n"),
+)
+"""Files of installed packages, which the questions about administration change."""
 IMAGES = {
     "base": Image({"Cmd": ["sh"]}),
     "named": Image({"User": "app", "WorkingDir": "/srv/app"}, (folder("srv/app", 1000), file("srv/app/x"))),
@@ -135,6 +139,7 @@ IMAGES = {
         (folder("opt/tool"), folder("opt/tool/bin"), script("opt/tool/bin/tool", "#!/bin/sh\necho $0\n")),
     ),
     "sloppy": Image({}, SLOPPY),
+    "installed": Image({}, INSTALLED),
     "volumes": Image(
         {"Volumes": {"/data": {}}, "User": "app"},
         (folder("data", 1000, 0o700), file("data/seed", "seed\n", 1000), folder("more", 1000)),

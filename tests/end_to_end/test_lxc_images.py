@@ -13,7 +13,7 @@ import trio
 
 from node.host import mount_calls
 from node.host.idmap import is_mounted
-from node.host.image_layers import ShiftedCopies, layers_obstacle
+from node.host.image_layers import ShiftedCopies, directory_changes_error, layers_obstacle, overlay_options
 from node.host.staged_mounts import scratch_obstacle
 from node.runtime.errors import StartError
 from node.runtime.lxc.runtime import LxcRuntime
@@ -321,3 +321,55 @@ async def test_a_signal_that_ends_pid_1_is_its_exit_code(lxc_runtime: LxcRuntime
     bomb = "x=0123456789abcdef; while :; do x=$x$x; done"
     ending, _ = await run(lxc_runtime, spec(bomb, busybox_image, first=True, memory_bytes=16 << 20))
     assert (ending.exit_code, ending.oom_killed) == (137, True)
+
+
+@pytest.mark.parametrize("files", [FileMounts(), FileMounts(root_bytes=16 << 20)], ids=["unlimited", "root-size"])
+async def test_directories_of_the_image_can_be_removed_and_replaced(
+    lxc_runtime: LxcRuntime, busybox_image: Path, layer: Path, files: FileMounts
+) -> None:
+    if files.root_bytes and (obstacle := scratch_obstacle()):
+        pytest.skip(obstacle)
+    line = "cat /opt/app/name && busybox rm -r /opt/app && busybox mkdir /opt/app && ls -A /opt/app"
+    for _ in range(2):  # the second container sees the original image
+        ending, output = await run(lxc_runtime, spec(line, layer, busybox_image, files=files))
+        assert (ending.exit_code, output) == (0, "app")
+
+
+def test_probe_reports_a_file_system_without_user_attributes(tmp_path: Path, busybox_image: Path) -> None:
+    assert directory_changes_error(busybox_image.parent) is None
+    mount_calls.mount("ramfs", tmp_path)
+    try:
+        assert "cannot store its user.* attributes" in (directory_changes_error(tmp_path) or "")
+        assert list(tmp_path.iterdir()) == []
+    finally:
+        mount_calls.detach(tmp_path)
+
+
+def test_probe_skips_overlay_options_that_the_kernel_rejects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.host.image_layers.OVERLAY_OPTIONS", ("userxattr,uuid=unknown", "userxattr"))
+    mount_calls.mount("tmpfs", tmp_path)
+    try:
+        assert overlay_options(tmp_path) == "userxattr"
+    finally:
+        mount_calls.detach(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("changes", "tmpfs_kib"),
+    [
+        ({}, None),
+        ({"tmpfs_bytes": 4 << 20}, 4 << 10),
+        ({"files": FileMounts(read_only_root=True)}, 256 << 10),
+        ({"reuse": "1"}, 256 << 10),
+    ],
+    ids=["default", "configured", "read-only-root", "reuse"],
+)
+async def test_tmp_is_writable_by_every_user_and_a_tmpfs_only_where_needed(
+    lxc_runtime: LxcRuntime, busybox_image: Path, layer: Path, changes: dict[str, object], tmpfs_kib: int | None
+) -> None:
+    (layer / "tmp").chmod(0o755)
+    line = "echo x >/tmp/x && stat -c %a /tmp; grep ' /tmp ' /proc/mounts"
+    wanted = spec(line, layer, busybox_image, user=(7, 7), memory_bytes=512 << 20, **changes)
+    mode, *mounts = (await run(lxc_runtime, wanted))[1].splitlines()
+    assert mode == "1777"
+    assert [f"size={tmpfs_kib}k" in each for each in mounts] == ([True] if tmpfs_kib else [])

@@ -113,6 +113,7 @@ def test_kernels_on_which_images_are_copied_are_told(
 ) -> None:
     told = findings_of(replace(host, release=release))
     assert (told["Linux"].severity, told["image layers"].severity) == severities
+    assert told["image directories"].severity is (Severity.WARNING if release.startswith("5.10") else Severity.OK)
 
 
 def test_a_data_directory_that_containers_cannot_reach_is_told(host: HostView) -> None:

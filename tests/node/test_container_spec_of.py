@@ -113,7 +113,8 @@ def test_a_user_of_the_host_has_processes_by_cores() -> None:
 
 
 def test_temporary_files_in_memory_leave_half_of_it_to_the_task() -> None:
-    assert made().tmpfs_bytes == 32 * MIB
+    assert made().tmpfs_bytes == 0
+    assert made(RuntimeSection(tmpfs_bytes=64 * MIB)).tmpfs_bytes == 32 * MIB
     assert made(RuntimeSection(tmpfs_bytes=MIB)).tmpfs_bytes == MIB
 
 

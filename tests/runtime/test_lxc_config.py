@@ -87,7 +87,7 @@ def test_a_network_becomes_a_veth_pair_with_a_known_name() -> None:
     spec = replace(SPEC, network=NetworkSpec("br0", "10.0.0.2/24", "10.0.0.1", "02:00:00:00:00:01", 1400))
     config = dict(lines(spec))
     assert config["lxc.net.0.veth.pair"] == host_end(PLACES.cgroup)
-    assert config["lxc.net.0.ipv4.address"] == "10.0.0.2/24"
+    assert config["lxc.net.0.ipv4.address"] == "10.0.0.2/24 10.0.0.255"
     assert (config["lxc.net.0.hwaddr"], config["lxc.net.0.mtu"]) == ("02:00:00:00:00:01", "1400")
     assert len(config["lxc.net.0.veth.pair"]) <= 15
 

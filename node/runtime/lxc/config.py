@@ -19,7 +19,7 @@ from node.runtime.errors import SpecError
 from node.runtime.lxc import apparmor, files, limits, network, security, systemd
 from node.runtime.lxc.exec_failure import FIRST_SYSCTL
 from node.runtime.lxc.kept import PREFIX
-from node.runtime.lxc.paths import OWN_GROUP, QUEUES, HostFacts, Line, LxcPaths
+from node.runtime.lxc.paths import OWN_GROUP, HostFacts, Line, LxcPaths
 from node.runtime.spec import DEFAULT_PATH, ContainerSpec
 
 SAFE_PATH = re.compile(r"/[A-Za-z0-9_./+-]*")
@@ -111,10 +111,9 @@ def _cgroups(places: LxcPaths) -> Iterator[Line]:
 def _without_traces(spec: ContainerSpec) -> Iterator[Line]:
     """Return keys that remove traces of earlier tasks in a kept container.
 
-    Message queues can be removed, and closed connections don't hold their port for another minute. /proc/sys/net shows
-    the reader's own network, and is read-only inside.
+    Closed connections must not hold their port for another minute. The hook enters the container's network namespace
+    from outside, because /proc/sys/net is read-only inside.
     """
-    yield "lxc.mount.entry", f"mqueue {QUEUES[1:]} mqueue rw,nosuid,nodev,noexec,create=dir,optional 0 0"
     if spec.host_network:
         return
     connections = "/bin/sh -c 'echo 0 >/proc/sys/net/ipv4/tcp_max_tw_buckets'"

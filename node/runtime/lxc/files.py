@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from node.runtime.lxc.paths import PROGRAM, Line, LxcPaths
+from node.runtime.lxc.paths import PROGRAM, QUEUES, Line, LxcPaths
 from node.runtime.spec import ContainerSpec
 from scheduler.model.spec.files import SECRETS_TARGET
 
@@ -25,8 +25,8 @@ def staged_targets(spec: ContainerSpec) -> list[str]:
 
 def lines(spec: ContainerSpec, places: LxcPaths) -> Iterator[Line]:
     yield "lxc.rootfs.path", f"overlay:{':'.join(map(str, places.lowers))}:{places.delta}"
-    if spec.files.read_only_root:
-        yield "lxc.rootfs.options", "ro"
+    if options := ",".join(filter(None, ("ro" if spec.files.read_only_root else "", places.overlay_options))):
+        yield "lxc.rootfs.options", options
     yield "lxc.hook.version", 1
     if not places.joins:
         yield "lxc.hook.start-host", f">{places.ready}"
@@ -35,6 +35,7 @@ def lines(spec: ContainerSpec, places: LxcPaths) -> Iterator[Line]:
     for place, target in places.host_folders:
         yield _entry(place, target, "none", "rbind")
     yield from _control_groups(places, writable=spec.systemd)
+    yield "lxc.mount.entry", f"mqueue {QUEUES[1:]} mqueue rw,nosuid,nodev,noexec,create=dir,optional 0 0"
     for target, size_bytes in places.in_memory:
         yield _entry("tmpfs", target, "tmpfs", f"{_TMPFS},size={size_bytes}")
     for place, target in places.mounts:

@@ -185,7 +185,8 @@ class KeptContainers:
 
     async def _set_up(self, spec: ContainerSpec, line: Line) -> Kept:
         argv, pids_max = (PROGRAM, "keep", *_left_by(spec)), spec.pids_max and spec.pids_max + 1
-        nobodys = {**NOBODYS, "session": _whose(spec.session)}
+        # NOBODYS clears `reuse`, on which the default for /tmp depends.
+        nobodys = {**NOBODYS, "session": _whose(spec.session), "tmpfs_bytes": mounts.tmp_bytes(spec)}
         made = replace(spec, name=f"{PREFIX}{spec.name}", argv=argv, pids_max=pids_max, **nobodys)
         until_s = inf if spec.host_folders is None else trio.current_time() + HOST_SEEN_S
         kept = Kept(made.name, made, line, used_by=spec.name, until_s=until_s)

@@ -40,6 +40,8 @@ class MountPlan(msgspec.Struct, frozen=True):
     """The targets of `spec.files.volume_files`."""
     roots_alone: frozenset[str] = frozenset()
     """Those of `over_image` in which not everybody may write."""
+    tmp_in_root: bool = False
+    """Whether /tmp is a directory of the root file system, with nothing mounted on it."""
 
     def within(self, target: str) -> list[str]:
         """Return the folders that a mount needs to have: the working directory, and where others go. Below it."""
@@ -63,8 +65,8 @@ def plan(spec: ContainerSpec) -> MountPlan:
     memory = {real(target): size for target, size in systemd.in_memory(spec).items() if real(target) not in staged}
     memory |= {real(each.target): each.size_bytes for each in spec.files.tmpfs}
     closed = {real(target) for target in systemd.ROOTS_ALONE if spec.systemd}
-    if spec.tmpfs_bytes and not any(_is_in(target, TEMPORARY) for target in (*memory, *staged)):
-        memory[TEMPORARY] = spec.tmpfs_bytes
+    if tmp_bytes(spec) and not any(_is_in(target, TEMPORARY) for target in (*memory, *staged)):
+        memory[TEMPORARY] = tmp_bytes(spec)
     memory[SHARED_MEMORY] = spec.files.shm_bytes or spec.memory_bytes // 2 or SHM_BYTES
     workdir, taken = real(spec.workdir), (*KERNELS_OWN, *staged, *memory)
     is_there = spec.session is not None or spec.host_folders is not None
@@ -85,7 +87,18 @@ def plan(spec: ContainerSpec) -> MountPlan:
         files=shown,
         volume_files=single,
         roots_alone=frozenset(closed),
+        tmp_in_root=TEMPORARY not in taken,
     )
+
+
+def tmp_bytes(spec: ContainerSpec) -> int:
+    """Return the size of the tmpfs at /tmp, or 0 if /tmp is an ordinary directory of the root file system.
+
+    As in Podman, a read-only root and systemd get a tmpfs. So does a reused container, whose /tmp must be emptied
+    quickly after each task. Jobs of host users are exempt from that, because their root contains no image files.
+    """
+    needs_tmpfs = spec.files.read_only_root or spec.systemd or (spec.reuse != "" and spec.session is None)
+    return spec.tmpfs_bytes or ((spec.memory_bytes // 2 or SHM_BYTES) if needs_tmpfs else 0)
 
 
 def _is_in(path: str, target: str) -> bool:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from ipaddress import IPv4Interface
 from pathlib import Path
 
 from node.host.durable_file import held
@@ -14,6 +15,8 @@ from node.runtime.lxc.paths import Line
 from node.runtime.spec import ContainerSpec
 
 FOLDER_MODE, FILE_MODE = 0o755, 0o644
+MTAB = "mtab"
+"""The link to /proc/mounts that Docker and Podman add to /etc if the image lacks it."""
 STUB_OPTIONS = "options timeout:3 attempts:4"
 """How long a program waits for the name of a peer: four times three seconds with glibc, three in all with musl."""
 
@@ -43,7 +46,7 @@ def lines(
         yield f"{key}.veth.pair", host_end(cgroup, index)
         yield f"{key}.flags", "up"
         yield f"{key}.name", f"eth{index}"
-        yield f"{key}.ipv4.address", interface.address
+        yield f"{key}.ipv4.address", _with_broadcast(interface.address)
         optional = {
             "ipv4.gateway": interface.gateway,
             "ipv6.address": interface.address6,
@@ -54,6 +57,11 @@ def lines(
         yield from ((f"{key}.{name}", value) for name, value in optional.items() if value is not None)
     if up is not None:
         yield "lxc.net.0.script.up", up
+
+
+def _with_broadcast(address: str) -> str:
+    """Append the broadcast address, which LXC 5.0 computes incorrectly if it is omitted."""
+    return f"{address} {IPv4Interface(address).network.broadcast_address}"
 
 
 def etc_files(spec: ContainerSpec) -> dict[str, str]:
@@ -71,7 +79,7 @@ def etc_files(spec: ContainerSpec) -> dict[str, str]:
     return files
 
 
-def write_etc(delta: Path, spec: ContainerSpec) -> None:
+def write_etc(delta: Path, spec: ContainerSpec, images: Sequence[Path] = ()) -> None:
     """Make the container's own layer with these files; they lie over the image's, which needs no mount.
 
     Modes are set whatever the agent's umask is: these are the container's own / and /etc. What is there already is of
@@ -87,8 +95,13 @@ def write_etc(delta: Path, spec: ContainerSpec) -> None:
             os.mkdir(folder)
         os.chmod(folder, FOLDER_MODE)
         os.chown(folder, *owner)
-    for name in set(os.listdir(f"{delta}/etc")) - files.keys():
+    links = set() if any(os.path.lexists(f"{image}/etc/{MTAB}") for image in images) else {MTAB}
+    for name in set(os.listdir(f"{delta}/etc")) - files.keys() - links:
         os.unlink(f"{delta}/etc/{name}")
+    for name in links:
+        with suppress(FileExistsError):  # a reused layer already has the link
+            os.symlink("/proc/mounts", f"{delta}/etc/{name}")
+        os.lchown(f"{delta}/etc/{name}", *owner)
     for name, text in files.items():
         with held(os.open(f"{delta}/etc/{name}", os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC)) as file:
             content = text.encode()

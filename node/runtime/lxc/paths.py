@@ -12,7 +12,7 @@ OWN_GROUP = "lxc"
 PROGRAM = "/dev/.fofoca-user"
 """The path of `LxcPaths.program` inside a container."""
 QUEUES = "/dev/mqueue"
-"""The mount of POSIX message queues in a kept container. Queues outlive the tasks that made them."""
+"""The mount point of POSIX message queues. A reused container empties it after each task."""
 OPEN_FILES_SOFT, OPEN_FILES_HARD = 1024, 65_536
 
 
@@ -30,6 +30,8 @@ class LxcPaths:
     cgroup: str
     """Below the hierarchies' root: "fofoca/n1/12001.3.1"."""
     cgroup_pivot: str
+    overlay_options: str = ""
+    """Additional mount options of the root file system."""
     joins: bool = False
     """Whether its supervisor makes its control groups, and hears from join.c when it is set up: LXC does neither."""
     own_limits: tuple[tuple[bool, str, str], ...] = ()

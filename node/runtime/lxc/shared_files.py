@@ -13,8 +13,8 @@ from pathlib import Path
 from node import logs
 from node.host.cgroups import SEEN_V1
 from node.host.durable_file import ensure_content
-from node.host.idmap import IdmappedMounts
-from node.host.image_layers import ShiftedCopies, layers_obstacle
+from node.host.idmap import IdmappedMounts, MountError
+from node.host.image_layers import USER_XATTR, ShiftedCopies, directory_changes_error, layers_obstacle, overlay_options
 from node.runtime import launcher
 from node.runtime.lxc import further_groups, seccomp
 from node.runtime.spec import USER_RANGE, ContainerSpec
@@ -61,6 +61,20 @@ class SharedFiles:
             file.unlink(missing_ok=True)
         self.empty.rmdir()
         shutil.rmtree(self.group_points)
+
+
+def root_options(root: Path) -> str:
+    """Return the overlayfs options for containers in a user namespace, and log a warning if they are insufficient."""
+    try:
+        if reason := directory_changes_error(root):
+            log.warning(
+                "containers cannot remove or rename an image's directories; run `fofoca node check`", why=reason
+            )
+        return overlay_options(root)
+    except (OSError, MountError) as error:
+        # The agent must also start on a full disk. Every supported kernel has this option.
+        log.warning("cannot probe the options of overlayfs", using=USER_XATTR, why=str(error))
+        return USER_XATTR
 
 
 def image_layers(root: Path) -> IdmappedMounts | ShiftedCopies:

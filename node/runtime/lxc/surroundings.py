@@ -16,7 +16,7 @@ from pathlib import Path
 
 from node.host import new_volumes
 from node.host.cgroups import PIVOT, Cgroups
-from node.host.mount_points import make_file_points, make_mount_points
+from node.host.mount_points import make_file_points, make_mount_points, make_world_writable
 from node.host.staged_mounts import StagedMounts
 from node.images.stack import merged
 from node.network import rates
@@ -29,7 +29,7 @@ from node.runtime.lxc.limits import group_limits
 from node.runtime.lxc.masked_paths import MaskedPaths
 from node.runtime.lxc.mounts import MountPlan
 from node.runtime.lxc.paths import OWN_GROUP, PROGRAM, LxcPaths
-from node.runtime.lxc.shared_files import SharedFiles, image_layers
+from node.runtime.lxc.shared_files import SharedFiles, image_layers, root_options
 from node.runtime.spec import ContainerSpec, VolumeMount
 
 PLANS_MAX = 64
@@ -43,6 +43,7 @@ class Surroundings:
 
     def __init__(self, root: Path, containers: Path, cgroups: Cgroups, shared: SharedFiles) -> None:
         self.images = image_layers(root)
+        self._root_options = root_options(root)
         self.staging = StagedMounts(root / "staging")
         self._mounting = threading.Lock()
         self._masked = MaskedPaths()
@@ -78,6 +79,8 @@ class Surroundings:
         """Return where its mounts go, having made what is missing there; an image is looked at once for all alike."""
         plan = mounts.plan(spec)
         make_mount_points(places.delta, places.lowers, plan.points, spec.user_base)
+        if plan.tmp_in_root:
+            make_world_writable(places.delta, places.lowers, mounts.TEMPORARY, spec.user_base)
         made = os.listdir(places.delta) != ["etc"] or any(point.startswith("/etc") for point in plan.points)
         if not made and spec.host_folders is None:
             if len(self._plans) >= PLANS_MAX:
@@ -145,7 +148,7 @@ class Surroundings:
         asked = spec.host_folders
         if spec.session is not None and not self._shared.sets_groups and not (asked is not None and asked.system):
             raise StartError(spec.name, "no user of this host can run in an image here: install gcc or musl-tools")
-        network.write_etc(places.delta, spec)
+        network.write_etc(places.delta, spec, places.lowers)
         if asked is None:
             return places
         ids = spec.ids if asked.system else None
@@ -243,6 +246,7 @@ class Surroundings:
             masked_folders=masked_folders,
             lowers=lowers,
             delta=self._delta(spec),
+            overlay_options=self._root_options if spec.user_base else "",
             ready=self._root.joinpath(spec.name, "ready"),
             devices=self._root.joinpath(spec.name, "devices"),
             seccomp=shared.filter_for(spec),
@@ -260,7 +264,8 @@ def _alike(spec: ContainerSpec) -> object:
     """All that the plan of a container's mounts follows from, but for one with files of the host, which has its own."""
     image = (spec.rootfs, spec.bases, spec.user_base)
     asked = (spec.files, spec.host_files, spec.tmpfs_bytes, spec.memory_bytes, spec.workdir, spec.systemd)
-    return None if spec.host_folders is not None else (*image, *asked, spec.session is None, spec.script == "")
+    kind = (spec.session is None, spec.script == "", spec.reuse == "")
+    return None if spec.host_folders is not None else (*image, *asked, *kind)
 
 
 def _host_tree(container: str) -> str:
