@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from node.host.checks import Finding, Severity
 from node.host.host_view import HostView
+from node.network.service_ports import FORWARDED_MARK
 
 _TABLE = re.compile(r"^table (\w+) (\S+) \{[^\n]*\n(.*?)^\}", re.MULTILINE | re.DOTALL)
 _CHAIN = re.compile(r"^\tchain (\S+) \{\n(.*?)^\t\}", re.MULTILINE | re.DOTALL)
@@ -30,6 +31,12 @@ _HOOKS = {
     "input": "containers can't ask this host for names",
     "forward": "containers reach nobody beyond their bridge, and nobody their published ports",
 }
+_FORWARDED = "a service's published ports time out on this node unless one of its instances runs here"
+_ACCEPTS_FORWARDED = re.compile(
+    rf"{FORWARDED_MARK}|{_OF_DOCKER}"
+    rf"|^\s*ct status dnat(?: {_COUNTED})? accept|^-A \S+ -m conntrack --ctstate DNAT -j ACC",
+    re.MULTILINE,
+)
 _NODES = "other nodes, and users elsewhere, don't reach this one's agent"
 
 
@@ -42,19 +49,43 @@ class _Closed(NamedTuple):
 
 
 def check_firewall(host: HostView) -> Iterator[Finding]:
-    bridge = host.bridge
     closed = [*_closed(host.ruleset()), *_closed_by_legacy(host.legacy_ruleset())]
-    for hook, meaning in _HOOKS.items():
-        chains = [each.chain for each in closed if each.hook == hook and not _names(bridge, each)]
-        name = f"firewall, {hook}"
-        if not chains:
-            yield Finding(name, Severity.OK, f"open to {bridge}")
-            continue
-        state = f"{', '.join(chains)}: closed, and no rule for {bridge}"
-        yield Finding(name, Severity.WARNING, state, meaning, _fix(host, hook, chains))
+    for hook in _HOOKS:
+        yield _containers(host, hook, [each for each in closed if each.hook == hook])
     if host.nodes_network:
         others = [each.chain for each in closed if each.hook == "input" and not _lets_in(host, each)]
         yield _nodes(host, others)
+
+
+def _containers(host: HostView, hook: str, closed: list[_Closed]) -> Finding:
+    """Check one hook for the containers' traffic, and for published ports that are forwarded to other nodes."""
+    name, bridge = f"firewall, {hook}", host.bridge
+    chains = [each.chain for each in closed if not _names(bridge, each)]
+    forwarding = [each.chain for each in closed if hook == "forward" and not _ACCEPTS_FORWARDED.search(each.rules)]
+    fixes = [_fix(host, hook, chains), *dict.fromkeys(_accept_forwarded(host, each) for each in forwarding)]
+    fix = " && ".join(filter(None, fixes))
+    if chains:
+        state = f"{', '.join(chains)}: closed, and no rule for {bridge}"
+        return Finding(name, Severity.WARNING, state, _HOOKS[hook], fix)
+    if forwarding:
+        state = f"{', '.join(forwarding)}: closed, and no rule for published ports that are forwarded to other nodes"
+        return Finding(name, Severity.WARNING, state, _FORWARDED, fix)
+    return Finding(name, Severity.OK, f"open to {bridge}")
+
+
+def _accept_forwarded(host: HostView, chain: str) -> str:
+    """Return the command that makes a chain accept connections that this node forwards to another node."""
+    rule = f"-m mark --mark {FORWARDED_MARK} -j ACCEPT"
+    if chain.startswith(("ip filter ", _LEGACY)) and _has_ufw(host):
+        # ufw's command line cannot match a mark, so the rule goes into its rule files.
+        edits = (
+            f"sed -i '/^:ufw{six}-before-forward /a -A ufw{six}-before-forward {rule}' /etc/ufw/before{six}.rules"
+            for six in ("", "6")
+        )
+        return " && ".join((*edits, "ufw reload"))
+    if chain.startswith(_LEGACY):
+        return f"{_LEGACY} -I FORWARD {rule}"
+    return f"nft insert rule {chain} meta mark {FORWARDED_MARK} accept"
 
 
 def _nodes(host: HostView, chains: list[str]) -> Finding:

@@ -10,17 +10,21 @@ import shutil
 from collections.abc import Iterable, Iterator
 
 from node.network.bridges import NetworkError, has_interface, run
+from node.network.service_ports import FORWARDED_MARK
 
 LINK, CHAIN = "docker0", "DOCKER-USER"
 PROGRAMS = ("iptables", "ip6tables")
 """They know whether Docker's rules are tables of nftables or of iptables-legacy."""
+FORWARDED = f"-m mark --mark {FORWARDED_MARK} -j ACCEPT"
+"""Accepts connections to published ports that are forwarded to another node. Accepting all translated connections would
+bypass the operator's own rules for Docker's published ports."""
 
 
 def let_through(bridges: Iterable[str]) -> bool:
     """Add what is missing in Docker's chain, if there is one; return whether anything was. Raises NetworkError."""
-    changed = False
+    changed, groups = False, [*([*_rules(bridge)] for bridge in bridges), [FORWARDED]]
     for program, present in _chains() if has_interface(LINK) else ():
-        for rules in ([*_rules(bridge)] for bridge in bridges):
+        for rules in groups:
             if not all(f"-A {CHAIN} {rule}" in present for rule in rules):
                 _remove(program, present, rules)
                 for rule in reversed(rules):
@@ -31,9 +35,9 @@ def let_through(bridges: Iterable[str]) -> bool:
 
 def remove(bridges: Iterable[str]) -> None:
     """Take the rules back. Raises NetworkError."""
+    rules = [*(rule for bridge in bridges for rule in _rules(bridge)), FORWARDED]
     for program, present in _chains():
-        for bridge in bridges:
-            _remove(program, present, _rules(bridge))
+        _remove(program, present, rules)
 
 
 def _remove(program: str, present: Iterable[str], rules: Iterable[str]) -> None:

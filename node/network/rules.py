@@ -25,7 +25,7 @@ import msgspec
 from node.network.pools import Range
 from node.network.records import Attachment, Interface
 from node.network.service_addresses import POOL, AddressRoutes, address_rules
-from node.network.service_ports import HURRY, Routes, chains_changed, routes_changed
+from node.network.service_ports import FORWARDED_MARK, HURRY, Routes, chains_changed, routes_changed
 
 RATE_BURST_MIN_BYTES = 128 << 10
 """Must exceed the largest packet that a bridge may carry in one piece (64 KiB), or nothing would pass."""
@@ -209,11 +209,21 @@ INET = """
     type filter hook postrouting priority 0; policy accept;
     meta priority set ip saddr map @classes4
     meta priority set ip6 saddr map @classes6
+    meta mark FORWARDED_MARK meta mark set 0
   }
   chain fit {
     type filter hook forward priority -150; policy accept;
     iifname @bridges tcp flags syn tcp option maxseg size set rt mtu
     oifname @bridges tcp flags syn tcp option maxseg size set rt mtu
+  }
+  chain forwarded {
+    type filter hook forward priority -20; policy accept;
+    iifname @bridges accept
+    oifname @bridges accept
+    ct status dnat ct reply ip saddr @hosts4 meta mark set FORWARDED_MARK
+    ct status dnat ct reply ip saddr @pools4 meta mark set FORWARDED_MARK
+    ct status dnat ct reply ip6 saddr @hosts6 meta mark set FORWARDED_MARK
+    ct status dnat ct reply ip6 saddr @pools6 meta mark set FORWARDED_MARK
   }
   chain arrive {
     type nat hook prerouting priority -100; policy accept;
@@ -333,6 +343,7 @@ def _inet(context: RuleContext) -> str:
     drop
   }}"""
     chains = INET.replace("ROUTED", ROUTED if context.routed else "").replace("PUBLISHED", PUBLISHED)
+    chains = chains.replace("FORWARDED_MARK", FORWARDED_MARK)
     version = "6" if ":" in context.services else "4"
     chains = chains.replace("ASKING", ASKING).replace("SERVICE_TYPE", f"ipv{version}_addr")
     early, late = (REFUSE, "") if context.refuses else ("", REFUSE)

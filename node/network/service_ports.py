@@ -35,6 +35,12 @@ class ServiceRoute(msgspec.Struct, frozen=True):
 
 Routes = dict[PortKey, ServiceRoute]
 
+FORWARDED_MARK = "0xf0f0ca01"
+"""The packet mark of connections to a published port that this node forwards to another node.
+
+These packets never cross a bridge, so the host's firewall needs the mark to recognize them. It is set only while they
+pass the forward hook."""
+
 HURRY = """
   ct timeout hurry4 {
     protocol tcp; l3proto ip; policy = { syn_sent : 1 };
@@ -57,6 +63,11 @@ def routes_of(served: Mapping[str, Sequence[tuple[str, Instance]]], me: str) -> 
                 if key not in taken and key not in closed:
                     by_port.setdefault(key, []).append((node, backend))
     return {key: _route(backends, me) for key, backends in by_port.items()}
+
+
+def udp_backends(routes: Routes) -> dict[int, set[Backend]]:
+    """Return the backends of each published UDP port."""
+    return {port: {*route.four, *route.six} for (protocol, port), route in routes.items() if protocol == "udp"}
 
 
 def backends_of(instance: Instance, *, here: bool) -> Iterator[tuple[PortKey, Backend]]:

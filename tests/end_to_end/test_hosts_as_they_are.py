@@ -40,7 +40,7 @@ LOOK = f"""
 (timeout 1 wget -qO- http://$2 >/dev/null && echo neighbours) &
 wait
 """
-EVERYTHING = {"names", "elsewhere", "neighbours", "visitors", "nodes"}
+EVERYTHING = {"names", "elsewhere", "neighbours", "visitors", "nodes", "forwarded"}
 
 
 class Host:
@@ -56,6 +56,8 @@ class Host:
             self.at("fab", "ip", "address", "add", f"{address}/24", "dev", "fab0")
         self.job = lab.submit(*SMALL, "--publish", "8088:80", "--", "sh", "-c", SERVE)
         neighbour = lab.submit(*SMALL, "--", "sh", "-c", SERVE)
+        remote = (*SMALL[:-1], "node=n2", "--publish", "8089:80")
+        lab.ok("service", "deploy", "remote", *remote, "--", "sh", "-c", SERVE)
         eventually("both run", lambda: all(lab.task(each)["addresses"] for each in (self.job, neighbour)))
         self.address, self.neighbour = (lab.task(each)["addresses"][0] for each in (self.job, neighbour))
 
@@ -82,6 +84,8 @@ class Host:
         for name, place in (("visitors", "10.78.0.1:8088"), ("nodes", self.address)):
             if self.at("n2", "curl", "-sm", "1", f"http://{place}") == "page\n":
                 said.append(name)
+        if self.at("fab", "curl", "-sm", "1", "http://10.78.0.1:8089") == "page\n":
+            said.append("forwarded")
         return set(said)
 
     def is_well(self) -> None:
@@ -119,7 +123,7 @@ FIREWALLS = {
         until firewall-cmd --state >/dev/null 2>&1; do sleep 0.05; done
         """,
         "kill $(cat /run/own/firewalld.pid) $(cat /run/own/dbus.pid); nft flush ruleset",
-        frozenset(EVERYTHING - {"visitors"}),
+        frozenset(EVERYTHING - {"visitors", "forwarded"}),
     ),
     "nftables.conf": Firewall(
         "nft",

@@ -73,3 +73,20 @@ def test_a_table_that_belongs_to_a_program_closes_like_any() -> None:
     command = ["unshare", "--net", "--pid", "--fork", "--kill-child", "bash", "-c", OWNED, "bash", sys.executable]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert done.stdout.split() == ["firewall,", "input=warning", "firewall,", "forward=ok"], done.stderr
+
+
+@pytest.mark.root
+@pytest.mark.skipif(not (shutil.which("unshare") and shutil.which("nft")), reason="needs util-linux and nft")
+def test_forward_chain_that_accepts_only_the_bridge_is_reported() -> None:
+    script = """
+import subprocess
+from node.host.firewall import check_firewall
+from node.host.host_view import HostView
+host = HostView()
+chain = f"type filter hook forward priority 0; policy drop; iifname {host.bridge} accept; oifname {host.bridge} accept;"
+subprocess.run(["nft", "table inet own { chain on { " + chain + " }; }"], check=True)
+(fix,) = [each.fix for each in check_firewall(host) if each.severity != "ok"]
+subprocess.run(fix, shell=True, check=True)
+assert all(each.severity == "ok" for each in check_firewall(HostView()))
+"""
+    subprocess.run(["unshare", "--net", sys.executable, "-c", script], check=True, timeout=60)
