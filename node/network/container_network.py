@@ -35,7 +35,7 @@ from node.network.bridges import (
     mac_address,
     run_ip,
 )
-from node.network.connections import forget_datagrams
+from node.network.connections import forget_datagrams, forget_misdirected
 from node.network.dns_names import DOMAIN
 from node.network.host_networks import check_bridge, check_pool, host_routes
 from node.network.interface import NetworkSpec, host_end
@@ -46,7 +46,7 @@ from node.network.pools import AddressPool, PortKey, PortPool, Range
 from node.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
 from node.network.search_domains import search_domains
 from node.network.service_addresses import POOL, AddressRoutes, ServiceAddresses
-from node.network.service_ports import HURRY, Routes
+from node.network.service_ports import HURRY, Backend, Routes, udp_backends
 from scheduler.model.spec.networking import HOST_NETWORK, MTU_MIN, SHARED, Networking, Publish
 from scheduler.model.task import NO_ENDPOINT, Allocation, Endpoint
 
@@ -309,11 +309,23 @@ class ContainerNetwork:
             self._routes, self._addresses = after
         self._let_reach_themselves()
         led, leads = ({at for each in known.values() for at in each.backends} for known in (before[1], addresses))
+        old_udp, new_udp = udp_backends(before[0]), udp_backends(routes)
+        # Flows to an instance that is still ready continue, even if new flows now prefer a local instance.
+        gone = led.union(*old_udp.values()) - leads.union(*new_udp.values())
+        gone = {each for each in gone if (each[0], 0) not in leads}
+        self._redirect_udp({port: backends for port, backends in new_udp.items() if port not in old_udp})
         try:
+            forget_datagrams(gone)
             known_cluster.write_services(self._directory, routes, addresses)
-            forget_datagrams(led - leads)
         except OSError as error:
             log.warning("where services lead can't be written, or connections not be ended", why=str(error))
+
+    def _redirect_udp(self, ports: Mapping[int, Set[Backend]]) -> None:
+        """Make clients that were already sending to these newly published UDP ports reach the ports' backends."""
+        try:
+            forget_misdirected(ports)
+        except OSError as error:
+            log.warning("cannot reset UDP flows; existing clients may not reach a published port", why=str(error))
 
     def _let_reach_themselves(self) -> None:
         for address in {each for route in self._addresses.values() for each in route.instances}:
@@ -387,6 +399,7 @@ class ContainerNetwork:
             self.loads += 1
             services = self._routes, self._addresses
             self._rule_loader.run(rules.all_rules(self._context, containers, self._remotes, *services))
+        self._redirect_udp(udp_backends(services[0]) | _udp_ports(containers))
 
     def _attach(self, allocation: Allocation, requested: Networking, owner_mark: int) -> Attachment:
         name = str(allocation.id)
@@ -427,6 +440,8 @@ class ContainerNetwork:
         except NetworkError as error:
             log.warning("rules are not as they were made; making all anew", container=attachment.name, why=str(error))
             self.load_rules()
+        else:
+            self._redirect_udp(_udp_ports([attachment]))
 
     def _ways_in(self, allocation: Allocation) -> tuple[Publish, ...]:
         """Return the ports to publish for an instance whose own address means nothing to other nodes."""
@@ -488,6 +503,16 @@ class ContainerNetwork:
             mtu=max(MTU_MIN, mtu),
             address6=six,
         )
+
+
+def _udp_ports(attachments: Iterable[Attachment]) -> dict[int, set[Backend]]:
+    """Return the backends of the UDP ports that these containers publish."""
+    return {
+        port.host_port: {(address, port.port) for address in each.addresses}
+        for each in attachments
+        for port in each.ports
+        if port.protocol == "udp"
+    }
 
 
 def _group(name: str) -> str:
