@@ -124,11 +124,10 @@ class Queries:
         services = self.parts.services
         return {each: services.serving(each) for each in services.table.services()} if services.table.settled else None
 
-    def service_keys(self) -> list[str]:
-        """Return all services, the oldest first: the same order on every node."""
-        return [
-            each.key for each in sorted(self.parts.services.definitions.all(), key=lambda each: (each.born, each.key))
-        ]
+    def service_address_steps(self) -> dict[str, int]:
+        """Return each service's `address_step` by key. The oldest service comes first, on every node."""
+        services = sorted(self.parts.services.definitions.all(), key=lambda each: (each.born, each.key))
+        return {each.key: each.address_step for each in services}
 
     def published_ports(self) -> set[tuple[str, int]]:
         """Return the ports of all nodes that services have, or had until their last instance is gone."""

@@ -167,6 +167,7 @@ class Scheduler(Queries):
             events.DeployService: services.on_deploy,
             events.ScaleService: services.on_scale,
             events.RollBackService: services.on_roll_back,
+            events.PinServiceAddress: services.on_pin_address,
             events.RemoveService: services.on_remove,
             events.SetSchedule: self.parts.schedule_requests.on_set,
             events.SteerSchedule: self.parts.schedule_requests.on_steer,

@@ -16,6 +16,7 @@ from node.network.loopback_ports import LoopbackPorts
 from node.network.pools import PortKey
 from node.network.service_addresses import address_route
 from node.network.service_ports import Routes, routes_of
+from scheduler.model.events import PinServiceAddress
 
 SETTLE_S = 0.02
 RETRY_S = 1.0
@@ -29,6 +30,7 @@ class NodeServices:
     def __init__(self, node: str, driver: SchedulerDriver, control: ServiceControl) -> None:
         self._node = node
         self._machine = driver.machine
+        self._post = driver.post
         self._wake = trio.Event()
         self._ours: set[PortKey] = set()
         self._taken: set[PortKey] = set()
@@ -48,10 +50,12 @@ class NodeServices:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
-            addresses = network.service_addresses.follow(self._machine.service_keys())
+            addresses = network.service_addresses.follow(self._machine.service_address_steps())
             served = self._machine.served()
             if served is None:
                 continue
+            for key, step in network.service_addresses.displaced.items():
+                self._post(PinServiceAddress(key, step))
             routes = self._free(routes_of(served, self._node), network.gateways)
             loopback.follow(routes)
             ways = {

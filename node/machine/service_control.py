@@ -66,7 +66,7 @@ class ServiceControl:
         self._check_ports(publish, operator=operator)
         spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
         spec = await self._home.resolve_spec(owner, spec, self.spec_of(service_key(owner, name)))
-        order = DeployService(owner, name, spec, replicas, at_once, time.time(), plan, by)
+        order = DeployService(owner, name, spec, replicas, at_once, time.time(), plan, by, operator=operator)
         return cast("ServiceView", await self._home.ask(order))
 
     def restart_of(self, key: str, by: str) -> DeployService:

@@ -7,7 +7,7 @@ instance that it began with. Pure.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from ipaddress import IPv4Network, IPv6Network
@@ -45,21 +45,32 @@ class ServiceAddresses:
     def __init__(self, pool: IPv4Network | IPv6Network) -> None:
         self._pool = pool
         self._known: dict[str, str] = {}
+        self._taken: set[str] = set()
+        self.displaced: dict[str, int] = {}
+        """The steps of services that collided in the last `follow`. They must be stored in the definitions."""
 
-    def follow(self, keys: Iterable[str]) -> Mapping[str, str]:
-        """Return these services' addresses, the oldest first: where two fall on one the younger gets another."""
-        taken: dict[str, str] = {}
-        for key in keys:
-            step = 0
-            while (address := _address(self._pool, key, step)) in taken:
-                step += 1
-            taken[address] = key
-        self._known = {key: address for address, key in taken.items()}
+    def follow(self, steps: Mapping[str, int]) -> Mapping[str, str]:
+        """Assign addresses to services, given the oldest first and each with its stored `address_step`.
+
+        Each service has its own sequence of candidate addresses, and gets the first free one from its step on.
+        """
+        self._known, self._taken, self.displaced = {}, set(), {}
+        for key, stored in steps.items():
+            step, address = self._first_free(key, stored)
+            self._known[key] = address
+            self._taken.add(address)
+            if step != stored:
+                self.displaced[key] = step
         return self._known
 
     def of(self, key: str) -> str:
-        """Return a service's address, also of one that was made just now."""
-        return self._known.get(key) or _address(self._pool, key, 0)
+        """Return a service's address, even if the service was created after the last `follow`."""
+        return self._known.get(key) or self._first_free(key, 0)[1]
+
+    def _first_free(self, key: str, step: int) -> tuple[int, str]:
+        while (address := _address(self._pool, key, step)) in self._taken:
+            step += 1
+        return step, address
 
 
 @lru_cache(REMEMBERED)

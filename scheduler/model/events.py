@@ -455,6 +455,8 @@ class DeployService(ServiceEvent, frozen=True, gc=False):
     plan: bool = False
     by: str = ""
     again: bool = False
+    operator: bool = False
+    """Whether the request comes from an operator, who may see other users' services."""
 
 
 class ScaleService(ServiceEvent, frozen=True, gc=False):
@@ -471,6 +473,13 @@ class RollBackService(ServiceEvent, frozen=True, gc=False):
     key: str
     version: int = 0
     by: str = ""
+
+
+class PinServiceAddress(Event, frozen=True, gc=False):
+    """The agent reports that a service skipped `step` candidate addresses. Only the service's controller stores it."""
+
+    key: str
+    step: int
 
 
 class RemoveService(ServiceEvent, frozen=True, gc=False):

@@ -58,6 +58,9 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     at_once: int = 1
     failed: int = 0
     why: str = ""
+    address_step: int = 0
+    """How many candidate addresses the service skipped because older services had them. Releases without this field
+    ignore it."""
 
     @property
     def key(self) -> str:

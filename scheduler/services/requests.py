@@ -17,7 +17,14 @@ from scheduler.core.rollout import surplus_of
 from scheduler.home.known_homes import ABSENCES
 from scheduler.model.codec import MESSAGE_BYTES_MAX
 from scheduler.model.errors import InvalidSpec, NotPossible
-from scheduler.model.events import DeployService, RemoveService, RollBackService, ScaleService, SubmitJob
+from scheduler.model.events import (
+    DeployService,
+    PinServiceAddress,
+    RemoveService,
+    RollBackService,
+    ScaleService,
+    SubmitJob,
+)
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import NoticeKind
 from scheduler.model.service import (
@@ -80,7 +87,7 @@ class ServiceRequests(Part):
             raise NotPossible(
                 f"service {event.name} is there already, and not of project {project}; name another project"
             )
-        self._check_ports(key, event.spec)
+        self._check_ports(key, event)
         new = self._with_spec(old, event, replicas, at_once)
         self._check(SubmitJob(event.owner, instance_spec(new, new.version), event.unix_s))
         if event.plan:
@@ -110,6 +117,12 @@ class ServiceRequests(Part):
         self._definitions.write(fx, event.key, None)
         tell_service(fx, view.service, NoticeKind.SERVICE_REMOVED, "removed", event.by)
         return view
+
+    def on_pin_address(self, fx: Effects, event: PinServiceAddress) -> None:
+        """Store a service's choice of address, so that it outlasts the older service that caused the collision."""
+        service = self._definitions.get(event.key)
+        if service is not None and service.keeper == self._me and event.step > service.address_step:
+            self._definitions.write(fx, event.key, replace(service, address_step=event.step), noted=True)
 
     # --- questions
 
@@ -184,13 +197,16 @@ class ServiceRequests(Part):
         require(size <= most, "spec", f"{size} bytes in {len(versions)} versions", f"at most {most} bytes")
         return replace(old, versions=versions, version=number, replicas=replicas, at_once=at_once)
 
-    def _check_ports(self, key: str, spec: JobSpec) -> None:
-        wanted = {(each.protocol, each.host_port) for each in spec.networking.publish}
+    def _check_ports(self, key: str, event: DeployService) -> None:
+        wanted = {(each.protocol, each.host_port) for each in event.spec.networking.publish}
         for other in self._definitions.all():
             for version in other.versions if other.key != key else ():
                 for each in version.spec.networking.publish if version.number == other.version else ():
                     if (each.protocol, each.host_port) in wanted:
-                        raise NotPossible(f"port {each.host_port}/{each.protocol.value} is another service's")
+                        raise NotPossible(
+                            f"port {each.host_port}/{each.protocol.value} is already published by "
+                            f"{_as_visible_to(event, other)}; choose another with --publish PORT:CONTAINER_PORT"
+                        )
 
     def _warnings(self, old: Service | None, service: Service) -> tuple[str, ...]:
         """Say what else ran under the name, and whose files a project's service would write to besides: Compose gives
@@ -236,6 +252,13 @@ class ServiceRequests(Part):
         first = "an old instance ends before a new one starts in its place: both would write to its volumes"
         doing = first if replaced and others and sharing_files(new, seen) else ""
         return ServiceView(new, ServiceState.UPDATING, planned, doing=doing, starts=starts, changes=changes)
+
+
+def _as_visible_to(event: DeployService, other: Service) -> str:
+    """Describe a service without revealing another user's names to a regular user."""
+    if other.owner == event.owner:
+        return f"service {other.name}"
+    return f"service {other.name} of user {other.owner}" if event.operator else "another user's service"
 
 
 def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceState:

@@ -156,15 +156,25 @@ def test_an_instance_is_answered_with_the_addresses_that_can_be_reached():
 @pytest.mark.parametrize("seed", range(20))
 def test_all_nodes_give_every_service_the_same_address_and_no_two_one(seed: int):
     chance = Random(seed)
-    keys = [f"ana/web{number}" for number in range(chance.randrange(2, 400))]
+    keys = {f"ana/web{number}": 0 for number in range(chance.randrange(2, 400))}
     pool = ip_network(f"10.{seed}.0.0/22")  # so small that many fall on one
     known = ServiceAddresses(pool).follow(keys)
     assert len(set(known.values())) == len(keys)
     assert all(ip_address(each) in [*pool.hosts()] for each in known.values())
     assert ServiceAddresses(pool).follow(keys) == known, "on another node"
-    there = keys[: chance.randrange(1, len(keys))]
+    there = dict.fromkeys([*keys][: chance.randrange(1, len(keys))], 0)
     younger = ServiceAddresses(pool).follow(there)
     assert all(known[key] == younger[key] for key in there), "a service that is made takes nobody's address"
+
+
+def test_service_keeps_its_address_after_the_service_that_it_collided_with_is_removed():
+    addresses = ServiceAddresses(ip_network(POOL))
+    older = addresses.follow({"bob/s7678": 0})["bob/s7678"]
+    shown_at_deploy = addresses.of("ana/s7511")
+    assert addresses.follow({"bob/s7678": 0, "ana/s7511": 0}) == {"bob/s7678": older, "ana/s7511": shown_at_deploy}
+    assert addresses.displaced == {"ana/s7511": 1}
+    assert addresses.follow({"ana/s7511": 1}) == {"ana/s7511": shown_at_deploy}
+    assert addresses.displaced == {}
 
 
 def test_where_other_nodes_containers_are_out_of_reach_published_ports_lead_there_and_all_others_to_neighbours():
