@@ -66,8 +66,11 @@ class JobSecrets:
             return msgspec.structs.replace(secret, content=b"", sealed=known)
         if secret.sealed:
             raise InvalidValue(field, "sealed", "send its content; nodes seal it themselves")
-        if not 0 < len(secret.content) <= SECRET_BYTES_MAX:
-            raise InvalidValue(field, f"{len(secret.content)} bytes", f"expected 1 to {SECRET_BYTES_MAX:,} bytes")
+        # Empty configuration files are common. An empty secret usually comes from a variable that is not set.
+        least = 0 if isinstance(secret, Config) else 1
+        if not least <= len(secret.content) <= SECRET_BYTES_MAX:
+            expected = f"expected {least} to {SECRET_BYTES_MAX:,} bytes"
+            raise InvalidValue(field, f"{len(secret.content)} bytes", expected)
         if not self._box.usable:
             raise InvalidValue(field, "not sealable", "expected a cluster with a key (cluster.key_file)")
         sealed = self._box.seal(secret.content, _context(owner, secret.path))

@@ -17,6 +17,8 @@ OWN = "own"
 MOUNTS_MAX = 16
 SECRETS_MAX = 32
 SECRET_BYTES_MAX = 32 * 1024
+SEAL_BYTES = 28
+"""The bytes that encryption adds to a secret: a nonce and an authentication tag."""
 SECRETS_TARGET = "/run/secrets"
 SCRATCH_BYTES_MIN = 8 << 20
 TMPFS_BYTES_MIN = 4096
@@ -180,7 +182,7 @@ def _check_secrets(secrets: tuple[Secret, ...]) -> None:
 def _check_contents(field: str, files: tuple[Secret, ...] | tuple[Config, ...]) -> None:
     require(len(files) <= SECRETS_MAX, field, len(files), f"at most {SECRETS_MAX}")
     for each in files:
-        size = len(each.content) or len(each.sealed)
+        size = len(each.content) or len(each.sealed) - SEAL_BYTES
         require(size <= SECRET_BYTES_MAX, f"{field} {each.path}", f"{size} bytes", f"{SECRET_BYTES_MAX} at most")
         require(not each.content, f"{field} {each.path}", "in clear", "seal it before the job is taken")
         require(each.sealed, f"{field} {each.path}", "empty", "give it a content")
