@@ -7,9 +7,15 @@ from __future__ import annotations
 
 import codecs
 import re
+from itertools import accumulate
 from typing import Any
 
 SAMPLE_BYTES = 512
+DEPTH_MAX = 64
+"""The deepest nesting of lists and tables in a YAML, TOML or JSON document. The document itself is level 1."""
+TOO_DEEP = f"is nested more than {DEPTH_MAX} levels deep, which is the limit"
+NUMBER_LENGTH_MAX = 100
+"""The most characters of a number in TOML. Python refuses to convert numbers with thousands of digits."""
 # UTF-32 begins as UTF-16 does, so it goes first.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -35,6 +41,12 @@ _OTHER_KINDS = {
     "only points to its content; run git lfs pull": re.compile(rb"version https://git-lfs"),
 }
 _TOML_PLACE = re.compile(r"\(at line (\d+), column (\d+)\)")
+# Strings match even if they are not closed, so the scan takes linear time. The parser reports those errors.
+_TOML_LEXEME = r"""(?sx)
+    \"\"\"(?:[^"\\]++|\\.|"(?!""))*+"{0,5} | '''(?:[^']++|'(?!''))*+'{0,5} | "(?:[^"\\\n]++|\\.)*+"? | '[^'\n]*+'?
+    | \#[^\n]*+ | [\w+-]++ | [][{}.,=\n]"""
+_JSON_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_JSON_OTHERS = bytes(set(range(256)) - set(b'[]{}"'))
 _FIELD_FAULT = re.compile(r"Object (missing required|contains unknown) field `(.*)`")
 _KINDS = {"str": "a text in quotes", "int": "a whole number", "float": "a number", "bool": "true or false",
           "array": "a list", "object": "a table", "null": ""}  # fmt: skip
@@ -86,13 +98,69 @@ def parse_toml(text: str) -> dict[str, Any]:
     """Return what a TOML file's text holds; raises BadText, with the sign where it goes wrong."""
     import tomllib
 
+    _check_toml_limits(text)
     # A no-break space looks like a space, and typographic quotes like quotes: the sign is what helps.
     try:
-        return tomllib.loads(text)
+        tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         place = _TOML_PLACE.search(str(error))
         sign = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1] if place else ""
         raise BadText(f"{error}{f': {sign!r}' if sign else ''}") from None
+    if _depth(tables) > DEPTH_MAX:
+        raise BadText(TOO_DEEP)
+    return tables
+
+
+def _check_toml_limits(text: str) -> None:
+    """Raise BadText for input that would exhaust tomllib, which recurses into brackets and needs quadratic memory for
+    a dotted key."""
+    brackets = dots = 0
+    for match in re.finditer(_TOML_LEXEME, text):
+        lexeme, problem = match[0], ""
+        brackets += (lexeme in "[{") - (lexeme in "]}")
+        dots = 0 if lexeme in "[]{},=\n" else dots + (lexeme == ".")
+        if max(brackets, dots) > DEPTH_MAX:
+            problem = f"the document {TOO_DEEP}"
+        elif len(lexeme) > NUMBER_LENGTH_MAX and lexeme[0] in "+-0123456789":
+            problem = f"a number has more than {NUMBER_LENGTH_MAX} characters, which is the limit"
+        if problem:
+            line = text.count("\n", 0, match.start()) + 1
+            raise BadText(f"line {line}: {problem}")
+
+
+def _depth(document: object) -> int:
+    depth, level = 0, [document]
+    while containers := [each for each in level if isinstance(each, dict | list)]:
+        depth += 1
+        level = [value for each in containers for value in (each.values() if isinstance(each, dict) else each)]
+    return depth
+
+
+def check_json_depth(document: str | bytes) -> None:
+    """Raise BadText if a JSON document is nested too deeply. Call this before a parser, because parsers recurse.
+
+    The agent checks every request body on its event loop, so no step here loops in Python.
+    """
+    content = document.encode(errors="replace") if isinstance(document, str) else document
+    if content.count(b"[") + content.count(b"{") <= DEPTH_MAX:
+        return
+    marks = content.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_JSON_STEPS, _JSON_OTHERS)
+    outside_strings = b"".join(marks.replace(b'""', b"").split(b'"')[::2])
+    if max(accumulate(memoryview(outside_strings).cast("b")), default=0) > DEPTH_MAX:
+        raise BadText(TOO_DEEP)
+
+
+def parse_json(text: str) -> Any:
+    """Parse a JSON document. Raises BadText."""
+    import json
+
+    check_json_depth(text)
+    try:
+        return json.loads(text)
+    except json.JSONDecodeError as error:
+        raise BadText(f"is not valid JSON: {error}") from None
+    except ValueError:
+        raise BadText("has a number with too many digits") from None
 
 
 def field_fault(error: Exception) -> tuple[str, str]:

@@ -15,6 +15,8 @@ from typing import Any
 
 import msgspec
 
+from scheduler.text_encoding import check_json_depth
+
 MIB = 1 << 20
 JOBS = ("JobIDRaw", "User", "Account", "Partition", "Submit", "Start", "ElapsedRaw", "TimelimitRaw", "AllocCPUS",
         "ReqCPUS", "AllocTRES")  # fmt: skip
@@ -29,6 +31,7 @@ Row = Iterable[object]
 
 def as_table(text: str) -> str | None:
     """Return the table that a JSON document is, None for one of another kind; ValueError if it is no JSON."""
+    check_json_depth(text)
     try:
         document = msgspec.json.decode(text)
     except msgspec.DecodeError as error:

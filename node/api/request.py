@@ -19,7 +19,7 @@ from node.errors import InvalidValue, TooLarge
 from node.security.tokens import Principal, check_user_name
 from scheduler.model.notice import Notice, NoticeKind, phrase
 from scheduler.model.ranges import Ranges
-from scheduler.text_encoding import BadText, decode_text
+from scheduler.text_encoding import BadText, check_json_depth, decode_text
 from scheduler.views import JobView
 
 FORWARDED = "fofoca.forwarded"
@@ -61,6 +61,10 @@ class RequestContext:
                 content = decode_text(content).encode()
             except BadText as error:
                 raise InvalidValue("body", repr(content[:20]), f"expected JSON in UTF-8: it {error}") from None
+        try:
+            check_json_depth(content)
+        except BadText as error:
+            raise InvalidValue("body", repr(content[:20]), f"expected JSON with less nesting: it {error}") from None
         self.content = content
         return content
 

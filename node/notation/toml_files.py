@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from scheduler.text_encoding import BadText, decode_text, parse_toml
 
@@ -13,9 +13,14 @@ BYTES_MAX = 1 << 20
 def read_text(path: str | Path, bytes_max: int = BYTES_MAX) -> str:
     """Return a file's text; raises OSError, and BadText for one that is no text or too large."""
     with Path(path).open("rb") as file:
-        content = file.read(bytes_max + 1)
+        return read_stream(file, bytes_max)
+
+
+def read_stream(file: IO[bytes], bytes_max: int = BYTES_MAX) -> str:
+    """Return the text of an open file. Raises the same errors as `read_text`."""
+    content = file.read(bytes_max + 1)
     if len(content) > bytes_max:
-        raise BadText(f"is larger than {bytes_max >> 20} MiB")
+        raise BadText(f"is larger than {bytes_max >> 20} MiB, which is the limit")
     return decode_text(content)
 
 

@@ -14,6 +14,7 @@ import msgspec
 from scheduler.model.job import JobKind, State
 from scheduler.model.ranges import size
 from scheduler.snapshot import JobCopy, NodeSnapshot
+from scheduler.text_encoding import BadText, check_json_depth
 from sim.errors import BadTrace, BadValue
 from sim.text_files import read_text
 
@@ -90,8 +91,9 @@ def read_live(path: str | Path) -> Live:
 def parse_live(text: str, path: str | Path) -> Live:
     """Return what the text of that file holds, as `read_live` does."""
     try:
+        check_json_depth(text)
         live = _decode_live(text)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, BadText) as error:
         raise BadTrace(str(path), f"is no snapshot of `fofoca sim snapshot`: {error}") from None
     if live.fofoca_snapshot != FORMAT:
         raise BadTrace(str(path), f"is of format {live.fofoca_snapshot}; this version reads {FORMAT}")

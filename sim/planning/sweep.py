@@ -16,6 +16,7 @@ from itertools import product
 from pathlib import Path
 from typing import IO, Any
 
+from scheduler.text_encoding import BadText, parse_json
 from sim.errors import BadTrace, BadValue
 
 RUNS_MAX = 100_000
@@ -50,9 +51,9 @@ def read_results(path: str | Path) -> dict[str, Mapping[str, Any]]:
         raise BadTrace(str(path), f"cannot be read: {error}") from None
     for number, line in enumerate(lines, 1):
         try:
-            entry = json.loads(line)
+            entry = parse_json(line)
             kept[key(entry["run"])] = entry["figures"]
-        except (json.JSONDecodeError, TypeError, KeyError):
+        except (BadText, TypeError, KeyError):
             if number < len(lines) or len(lines) == 1:
                 raise BadTrace(str(path), "is no line of a sweep; name another file", number) from None
     return kept

@@ -17,11 +17,14 @@ from node.cli.names import SETTING
 from node.client.api_client import Agents
 from node.notation.moments import read_moment
 from node.notation.quantities import parse_cpu, parse_duration, parse_size
+from node.notation.toml_files import read_stream
 from scheduler.core.clock import format_time
+from scheduler.text_encoding import BadText, parse_json
 
 LISTS = {"users": ",", "accounts": ",", "nodes": ",", "constraints": ";"}
 """The separators of fields with several values."""
 DURATIONS = ("time_limit_max", "time_limit_default", "half_life", "run_min", "patience")
+FILE_BYTES_MAX = 16 << 20
 FIELDS = {
     "cpu_max": "cpu_milli_max",
     "memory_max": "memory_bytes_max",
@@ -84,15 +87,17 @@ def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
 
 
 @settings.command("load", short_help="Set all that a file has.")
-@click.argument("file", type=click.File(encoding="utf-8"), metavar="FILE.json")
+@click.argument("file", type=click.File("rb"), metavar="FILE.json")
 @connect.asks_node
 def load_settings(file: Any) -> None:
     """Set all that a file has, as `settings show --json` and `fofoca sim site` write it. Other settings stay as they
     are."""
     expected = f"{file.name}: expected a list, as `fofoca settings show --json` prints it"
     try:
-        entries = json.load(file)
+        entries = parse_json(read_stream(file, FILE_BYTES_MAX))
         named = [(f"{each['kind']}/{each['name']}", _fields_of(each)) for each in entries]
+    except BadText as error:
+        raise CommandError(f"{expected}, but the file {error}") from None
     except (ValueError, KeyError, TypeError):
         raise CommandError(expected) from None
     agents = connect.agents()
@@ -179,7 +184,7 @@ def _field(text: str) -> tuple[str, Any]:
     if field in NAMES:
         return field, _amount(name, field, value)
     try:
-        return field, json.loads(value)
+        return field, parse_json(value)
     except ValueError:
         return field, value
 

@@ -9,14 +9,15 @@ import os
 import re
 import shlex
 import sys
+from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from node.cli.exit_codes import CommandError
 from node.cli.options import project
-from node.cli.options.compose_document import VARIABLES, read_documents
+from node.cli.options.compose_document import FILES_MAX, VARIABLES, read_documents
 from node.cli.options.compose_mounts import configs, secrets, tmpfs, volumes
 from node.cli.options.compose_values import (
     COMPLETED,
@@ -38,6 +39,7 @@ from node.notation.signal_names import is_systemds
 from scheduler.model.options import OPTIONS
 from scheduler.services import endings
 from scheduler.services.aliases import labels_of
+from scheduler.text_encoding import BadText
 
 PORTS_MAX = 32
 MEMORY_MOST = "2G"
@@ -137,9 +139,13 @@ def _variables(paths: list[str]) -> dict[str, str | None]:
 
 def _read_variables(path: Path, known: Mapping[str, str | None]) -> dict[str, str | None]:
     """Read a file of variables as Compose does: values may name others, those known already or further up."""
+    outer = dict(known)
 
     def fill(value: str, above: Mapping[str, str | None]) -> str:
-        return str(filled(value.replace("\\$", "$$"), {**above, **known}, blank=True))
+        try:
+            return str(filled(value.replace("\\$", "$$"), ChainMap[str, Any](outer, cast(Table, above)), blank=True))
+        except Wrong as error:
+            raise BadText(f"cannot be interpolated: {error}") from None
 
     return read_variables(str(path), fill)
 
@@ -298,10 +304,12 @@ def _variable(name: str, value: str | None = None, *, file: ComposeFile) -> str:
 
 def _env_file(value: Any, file: ComposeFile) -> Table:
     long = [each if isinstance(each, dict) else {"path": each} for each in list_of(value)]
+    if len(long) > FILES_MAX:
+        raise Wrong(f"lists {len(long):,} files, and the limit is {FILES_MAX}")
     variables: dict[str, str | None] = {}
     for each in long:
         path = file.folder / str(each.get("path"))
-        if each.get("required") != "false" or path.exists():
+        if truth_of(each.get("required", "true")) or path.exists():
             known = {**variables, **file.variables, **file.own}
             variables |= read_lines(f"{path}") if each.get("format") == "raw" else _read_variables(path, known)
     return {"env-file": [_variable(name, each, file=file) for name, each in variables.items()]}

@@ -13,11 +13,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from node.cli.exit_codes import CommandError
 from node.cli.options.compose_values import Table, list_of
+from node.cli.options.compose_yaml import Size, TaggedTable, parse_yaml, size_of
+from node.config.section import unknown_key
 from node.notation.toml_files import read_text
+from scheduler.text_encoding import BadText
 
 WHOLE = frozenset({"command", "entrypoint", "test"})
 """Of these lists a service has its own or the other's."""
@@ -27,89 +28,142 @@ VARIABLES = "x-files-of-variables"
 """Where a file's own `.env` and those of the files that it includes are kept."""
 PARTS = ("configs", "secrets", "volumes", "networks")
 """What a file has beside services, each by its name."""
-
-
-RESET, OVERRIDE = "!reset", "!override"
-
-
-class _Table(dict[Any, Any]):
-    """`instead`: names whose values in another file or service don't count, by their tags."""
-
-    instead: frozenset[str] = frozenset()
-
-
-class _Texts(yaml.SafeLoader):
-    """Reads every plain word as a text, and no name twice in one table."""
-
-    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-        names: set[str] = set()
-        for name in (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode) and key.value != "<<"):
-            if name in names:
-                raise yaml.constructor.ConstructorError(None, None, f"{name!r} is there twice", node.start_mark)
-            names.add(name)
-        table = _Table(super().construct_mapping(node, deep))
-        tags = {key.value: value.tag for key, value in node.value if value.tag in (RESET, OVERRIDE)}
-        table.instead = frozenset(tags)
-        for name in (name for name, tag in tags.items() if tag == RESET):
-            table.pop(name, None)
-        return table
-
-    def construct_plain(self, node: yaml.Node) -> Any:
-        if isinstance(node, yaml.MappingNode):
-            return self.construct_mapping(node, deep=True)
-        return self.construct_sequence(node, deep=True) if isinstance(node, yaml.SequenceNode) else node.value
-
-
-for _tag in (_Texts.DEFAULT_MAPPING_TAG, RESET, OVERRIDE):
-    _Texts.add_constructor(_tag, _Texts.construct_plain)
-_Texts.yaml_implicit_resolvers = {
-    first: [(tag, pattern) for tag, pattern in known if tag.endswith((":merge", ":null"))]
-    for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
-}
+TOP_LEVEL = ["services", *PARTS, "include", "name", "version"]
+FILES_MAX = 100
+"""The most Compose files of one deploy, and the most `env_file` entries of one service."""
+CHAIN_MAX = 32
+"""The most steps in a chain of `include` or of `extends`."""
+SERVICES_MAX = 1_000
 
 
 def read_documents(path: str, overrides: Sequence[str]) -> tuple[Any, Table]:
-    """Return what a file says with what later ones change, and its services. Their paths are from its folder, too."""
-    document = read_document(path)
-    services = services_of(path, document)
+    """Return a file merged with its override files, and its services. Raises OSError and CommandError.
+
+    Paths in override files are relative to the directory of the first file.
+    """
+    reader = _Reader()
+    document = reader.document(path)
+    services = reader.services(path, document)
     for there in overrides:
-        other = read_document(there)
-        services = _joined("", services, services_of(there, other))
+        other = reader.document(there)
+        services = _joined("", services, reader.services(there, other, required=False))
         first = {VARIABLES: [str(Path(path).with_name(".env"))], **document}
         document = _joined("", first, other)
+    if len(services) > SERVICES_MAX:
+        raise CommandError(f"{path}: has {len(services):,} services, and the limit is {SERVICES_MAX:,}")
     return document, services
 
 
-def read_document(path: str, before: tuple[str, ...] = ()) -> Any:
-    """Return what a file says, with the files that it includes. Raises OSError, BadText and CommandError."""
-    document = _read(path)
-    if not isinstance(document, dict) or not document.get("include"):
-        return document
-    variables = [str(Path(path).with_name(".env"))]
-    for there in _included(path, document.pop("include")):
-        if there in (path, *before):
-            raise CommandError(f"{path}: include: files include each other in a circle")
-        other = read_document(there, (*before, path))
+class _Reader:
+    """Resolves `include` and `extends`. Everything that they copy counts towards one size limit."""
+
+    def __init__(self) -> None:
+        self._documents: dict[str, Table] = {}
+        self._paths: set[str] = set()
+        self._size = Size(0, 0)
+
+    def document(self, path: str, before: tuple[str, ...] = ()) -> Table:
+        """Return a file merged with the files that it includes. `before` is the chain of including files."""
+        if path not in self._documents:
+            self._documents[path] = self._with_includes(path, self._read(path), before)
+        return self._documents[path]
+
+    def _read(self, path: str) -> Table:
+        self._paths.add(path)
+        if len(self._paths) > FILES_MAX:
+            raise CommandError(f"{path}: the deploy reads more than {FILES_MAX} Compose files, which is the limit")
+        try:
+            document, size = parse_yaml(read_text(path))
+        except BadText as error:
+            raise CommandError(f"{path}: {error}") from None
+        self._count(path, size)
+        return _checked(path, document)
+
+    def _count(self, path: str, size: Size) -> None:
+        self._size = self._size.plus(size)
+        if excess := self._size.excess():
+            raise CommandError(f"{path}: with `include` and `extends` resolved, the Compose files have {excess}")
+
+    def _with_includes(self, path: str, written: Table, before: tuple[str, ...]) -> Table:
+        if not written.get("include"):
+            return written
+        if len(before) >= CHAIN_MAX:
+            raise CommandError(f"{before[0]}: include: the chain has more than {CHAIN_MAX} steps, which is the limit")
+        document = _like(written, {key: each for key, each in written.items() if key != "include"})
+        variables = [str(Path(path).with_name(".env"))]
+        for there in dict.fromkeys(_included(path, written["include"])):
+            if there in (path, *before):
+                raise CommandError(f"{path}: include: files include each other in a circle")
+            if there in self._documents:
+                self._count(path, size_of(self._documents[there]))
+            other = self.document(there, (*before, path))
+            folder = os.path.relpath(Path(there).parent, Path(path).parent)
+            parts = {name: other.get(name) or {} for name in PARTS}
+            parts["services"] = self.services(there, other, required=False)
+            moved = {name: {key: _from(folder, each) for key, each in part.items()} for name, part in parts.items()}
+            document = _joined("", moved, document)
+            variables += other.get(VARIABLES) or [str(Path(there).with_name(".env"))]
+        return {**document, VARIABLES: [*dict.fromkeys(variables)]}
+
+    def services(self, path: str, document: Table, *, required: bool = True) -> Table:
+        """Return the services of a file, each merged with the service that it extends."""
+        services = document.get("services") or {}
+        if required and not services:
+            raise CommandError(f"{path}: expected a Compose file, with `services`")
+        return _like(services, {name: self._extended(path, services, name, ()) for name in services})
+
+    def _extended(self, path: str, services: Table, name: str, before: tuple[tuple[str, str], ...]) -> Any:
+        service = services.get(name)
+        if not isinstance(service, dict) or "extends" not in service:
+            return service
+        field, written = f"{path}: services.{name}.extends", service["extends"]
+        other = written if isinstance(written, dict) else {"service": written}
+        if other.keys() - {"file", "service"}:
+            raise CommandError(f"{field}: {other!r} is not valid; expected only the keys `service` and `file`")
+        there = os.path.normpath(Path(path).parent / str(other["file"])) if other.get("file") else path
+        base = str(other.get("service"))
+        if (there, base) in (*before, (path, name)):
+            raise CommandError(f"{field}: services extend each other in a circle")
+        if len(before) >= CHAIN_MAX:
+            raise CommandError(f"{field}: the chain has more than {CHAIN_MAX} steps, which is the limit")
+        known = services if there == path else self.document(there).get("services") or {}
+        if not isinstance(known.get(base), dict):
+            raise CommandError(f"{field}: {there} has no service {base}")
+        self._count(path, size_of(known[base]))
+        own = _like(service, {key: value for key, value in service.items() if key != "extends"})
         folder = os.path.relpath(Path(there).parent, Path(path).parent)
-        parts = {"services": services_of(there, other), **{name: other.get(name) or {} for name in PARTS}}
-        moved = {name: {key: _from(folder, each) for key, each in part.items()} for name, part in parts.items()}
-        document = _joined("", moved, document)
-        variables += other.get(VARIABLES) or [str(Path(there).with_name(".env"))]
-    return {**document, VARIABLES: variables}
+        return _joined("", _from(folder, self._extended(there, known, base, (*before, (path, name)))), own)
+
+
+def _checked(path: str, document: Any) -> Table:
+    """Return a document whose top-level keys are those of a Compose file. Raises CommandError for any other."""
+    if isinstance(document, dict) and "apiVersion" in document:
+        if document.get("kind") != "CronJob":
+            raise CommandError(f"{path}: is for Kubernetes; expected a Compose file, with `services`")
+        spec = document.get("spec")
+        times = (isinstance(spec, dict) and spec.get("schedule")) or "day@03:00"
+        raise CommandError(
+            f"{path}: is for Kubernetes; for a CronJob there is `fofoca submit --every '{times}' -- COMMAND`"
+        )
+    if not isinstance(document, dict) or not any(key in TOP_LEVEL or str(key).startswith("x-") for key in document):
+        raise CommandError(f"{path}: expected a Compose file, with `services`")
+    for key, value in document.items():
+        if key == VARIABLES or (key not in TOP_LEVEL and not str(key).startswith("x-")):
+            raise CommandError(f"{path}: {key!r} is not valid; {unknown_key(str(key), TOP_LEVEL)}")
+        if key in ("services", *PARTS) and not isinstance(value, dict | None):
+            raise CommandError(f"{path}: {key} is not valid; expected a table with one entry for each name")
+    return document
 
 
 def _included(path: str, included: Any) -> Iterator[str]:
     for each in list_of(included):
+        if isinstance(each, dict) and (others := [key for key in each if key != "path"]):
+            raise CommandError(
+                f"{path}: include: {others[0]} is not supported. An included file always uses its own directory and "
+                "the .env file there."
+            )
         for name in list_of(each.get("path") if isinstance(each, dict) else each):
             yield os.path.normpath(Path(path).parent / str(name))
-
-
-def _read(path: str) -> Any:
-    try:
-        return yaml.load(read_text(path), _Texts)  # noqa: S506 - it is a safe loader
-    except yaml.YAMLError as error:
-        place, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None) or error
-        raise CommandError(f"{path}: {f'line {place.line + 1}: ' if place else ''}{problem}") from None
 
 
 def _from(folder: str, said: Any) -> Any:
@@ -132,46 +186,17 @@ def _path_from(folder: str, path: Any) -> Any:
 
 def _mount_from(folder: str, mount: Any) -> Any:
     source = str(mount.get("source") if isinstance(mount, dict) else mount)
-    if not source.startswith("."):
+    is_bind = isinstance(mount, dict) and mount.get("type") == "bind" and not source.startswith(("/", "~", "$"))
+    if not source.startswith(".") and not is_bind:
         return mount
     moved = f"./{os.path.join(folder, source)}"
     return mount | {"source": moved} if isinstance(mount, dict) else moved
 
 
-def services_of(path: str, document: Any) -> Table:
-    """Return the services of a file, each with what it extends. CommandError where it has none."""
-    services = document.get("services") if isinstance(document, dict) else None
-    if not isinstance(services, dict) or not services:
-        other = "is for Kubernetes; " if isinstance(document, dict) and "apiVersion" in document else ""
-        if other and document.get("kind") == "CronJob":
-            times = (document.get("spec") or {}).get("schedule") or "day@03:00"
-            raise CommandError(f"{path}: {other}for a CronJob there is `fofoca submit --every '{times}' -- COMMAND`")
-        raise CommandError(f"{path}: {other}expected a Compose file, with `services`")
-    return _like(services, {name: _extended(path, services, name, ()) for name in services})
-
-
 def _like(written: Table, changed: Table) -> Table:
-    table = _Table(changed)
+    table = TaggedTable(changed)
     table.instead = getattr(written, "instead", table.instead)
     return table
-
-
-def _extended(path: str, services: Table, name: str, before: tuple[tuple[str, str], ...]) -> Any:
-    service = services.get(name)
-    said = service.get("extends") if isinstance(service, dict) else None
-    if not said:
-        return service
-    other = said if isinstance(said, dict) else {"service": said}
-    there = str(Path(path).parent / other["file"]) if other.get("file") else path
-    base = str(other.get("service"))
-    if (there, base) in (*before, (path, name)):
-        raise CommandError(f"{path}: services.{name}.extends: services extend each other in a circle")
-    known = services if there == path else services_of(there, read_document(there))
-    if not isinstance(known.get(base), dict):
-        raise CommandError(f"{path}: services.{name}.extends: {there} has no service {base}")
-    own = _like(service or {}, {key: value for key, value in (service or {}).items() if key != "extends"})
-    folder = os.path.relpath(Path(there).parent, Path(path).parent)
-    return _joined("", _from(folder, _extended(there, known, base, (*before, (path, name)))), own)
 
 
 def _joined(name: str, base: Any, own: Any) -> Any:
@@ -184,15 +209,21 @@ def _joined(name: str, base: Any, own: Any) -> Any:
     if name == "volumes" and isinstance(base, list):
         return [*{_target(each): each for each in (*base, *list_of(own))}.values()]
     if isinstance(base, list) and name not in WHOLE:
-        return base + [each for each in list_of(own) if each not in base]
+        present = {_identity(each) for each in base}
+        return base + [each for each in list_of(own) if _identity(each) not in present]
     return base if own is None and isinstance(base, dict) else own
+
+
+def _identity(value: Any) -> str:
+    """Return a hashable form of a list item, so that merging two lists takes linear time."""
+    return repr(sorted(map(repr, value.items())) if isinstance(value, dict) else value)
 
 
 def _target(mount: Any) -> str:
     """Return where a volume is inside; colons in variables part nothing."""
     if isinstance(mount, dict):
         return str(mount.get("target"))
-    return re.split(r":(?![^{]*\})", str(mount))[:2][-1]
+    return re.split(r":(?![^{]*\})", str(mount), maxsplit=2)[:2][-1]
 
 
 def _table(value: Any) -> Any:

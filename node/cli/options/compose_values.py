@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+from scheduler.text_encoding import DEPTH_MAX
+
 Table = dict[str, Any]
+INTERPOLATED_MAX = 1 << 20
+"""The most characters that variables may insert into one field."""
+_BRACE = re.compile(r"[{}]")
 _VARIABLE = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{)", re.ASCII)
 _IN_BRACES = re.compile(r"([A-Za-z_]\w*)(?:(:?[-?+])(.*))?", re.ASCII | re.DOTALL)
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
@@ -63,25 +68,42 @@ def truth_of(value: Any) -> bool:
 
 
 def filled(value: Any, known: Mapping[str, str | None], *, blank: bool = False) -> Any:
-    """Put variables in, as Compose does: one that is not set is empty, with a word about it unless it may be `blank`.
-    Raises Wrong for one that has to be there, and for braces that don't close."""
-    if isinstance(value, dict):
-        return {key: filled(each, known, blank=blank) for key, each in value.items()}
-    if isinstance(value, list):
-        return [filled(each, known, blank=blank) for each in value]
-    if not isinstance(value, str):
-        return value
-    done, place = "", 0
-    while match := _VARIABLE.search(value, place):
-        done, place = done + value[place : match.start()], match.end()
-        if match[1]:
-            done += "$"
-        elif match[2]:
-            done += _plain(match[2], known, blank=blank)
+    """Interpolate variables as Compose does. An unset variable is empty, and causes a warning unless `blank` is set.
+
+    Raises Wrong if a required variable is missing, a brace is not closed, or a limit is exceeded.
+    """
+    inserted = 0
+
+    def variable(name: str) -> str:
+        nonlocal inserted
+        text = _plain(name, known, blank=blank)
+        inserted += len(text)
+        if inserted > INTERPOLATED_MAX:
+            raise Wrong(f"variables expand to more than {INTERPOLATED_MAX:,} characters, which is the limit")
+        return text
+
+    def fill(each: Any) -> Any:
+        if isinstance(each, dict):
+            return {key: fill(inner) for key, inner in each.items()}
+        if isinstance(each, list):
+            return [fill(inner) for inner in each]
+        return _interpolated(each, known, variable) if isinstance(each, str) else each
+
+    return fill(value)
+
+
+def _interpolated(text: str, known: Mapping[str, str | None], variable: Callable[[str], str]) -> str:
+    parts, position = [], 0
+    while match := _VARIABLE.search(text, position):
+        parts.append(text[position : match.start()])
+        position = match.end()
+        if match[1] or match[2]:
+            parts.append(match[1] or variable(match[2]))
         else:
-            end = _closing(value, place)
-            done, place = done + _in_braces(value[place:end], known, blank=blank), end + 1
-    return done + value[place:]
+            end = _closing(text, position)
+            parts.append(_in_braces(text[position:end], known, variable))
+            position = end + 1
+    return "".join(parts) + text[position:]
 
 
 def _plain(name: str, known: Mapping[str, str | None], *, blank: bool) -> str:
@@ -99,21 +121,23 @@ def _tell_blank(name: str) -> None:
 def _closing(text: str, begin: int) -> int:
     """Return where the brace closes that opened before `begin`."""
     depth = 1
-    for place in range(begin, len(text)):
-        depth += {"{": 1, "}": -1}.get(text[place], 0)
+    for brace in _BRACE.finditer(text, begin):
+        depth += 1 if brace[0] == "{" else -1
         if not depth:
-            return place
+            return brace.start()
+        if depth > DEPTH_MAX:
+            raise Wrong(f"variables are nested more than {DEPTH_MAX} levels deep, which is the limit")
     raise Wrong(f"{text!r} is not valid; expected ${{NAME}}, and $$ for a plain $")
 
 
-def _in_braces(text: str, known: Mapping[str, str | None], *, blank: bool) -> str:
+def _in_braces(text: str, known: Mapping[str, str | None], variable: Callable[[str], str]) -> str:
     match = _IN_BRACES.fullmatch(text)
     if match is None:
         raise Wrong(f"${{{text}}} is not valid; expected the name of a variable, and $$ for a plain $")
     name, how, other = match[1], match[2] or "", match[3] or ""
     is_there = bool(known.get(name)) if how.startswith(":") else known.get(name) is not None
     if not how or (is_there and not how.endswith("+")):
-        return _plain(name, known, blank=blank)
+        return variable(name)
     if how.endswith("?"):
         raise Wrong(f"there is no variable {name} here, nor in .env{other and f': {other}'}")
-    return str(filled(other, known, blank=blank)) if is_there == how.endswith("+") else ""
+    return _interpolated(other, known, variable) if is_there == how.endswith("+") else ""

@@ -16,6 +16,8 @@ from node.cli.exit_codes import CommandError
 from node.notation.toml_files import read_text
 from scheduler.text_encoding import BadText
 
+EXPANDED_MAX = 1 << 20
+"""The most characters that the values of one file may have in total, after interpolation."""
 _NOTHING = re.compile(r"\s*(?:#[^\n]*)?(?:\n|\Z)")
 _NAME = r"[ \t]*(?:export[ \t]+)?([^\s=:#]+)[ \t]*"
 _QUOTED = re.compile(_NAME + r"""[=:][ \t]*(?:'([^']*)'|"((?:[^"\\]|\\.)*)")[ \t]*(?:#[^\n]*)?(?:\n|\Z)""", re.DOTALL)
@@ -41,30 +43,40 @@ def variables(files: Iterable[str], pairs: Iterable[str]) -> dict[str, str]:
 
 def read_variables(path: str, fill: Fill = lambda value, values: value) -> dict[str, str | None]:
     """Return what a file says, None for a name without a value; CommandError. `fill` puts into a value what it names,
-    from those that came before it; what is in single quotation marks stays as it is."""
+    from those that came before it; what is in single quotation marks stays as it is. `fill` may raise BadText."""
     text = _text(path)
     values: dict[str, str | None] = {}
-    place = 0
-    while place < len(text):
-        if match := _NOTHING.match(text, place):
-            pass
-        elif match := _QUOTED.match(text, place):
-            name, literal, escaped = match.groups()
-            values[name] = literal if escaped is None else _ESCAPED.sub(_meant, fill(escaped, values))
-        elif match := _PLAIN.match(text, place):
-            values[match[1]] = None if match[2] is None else fill(_COMMENT.sub("", match[2]).strip(), values)
-        else:
-            line = text.count("\n", 0, place) + 1
-            raise CommandError(
-                f"{path}: line {line} is not valid; expected NAME=VALUE, with a quotation mark at both ends or at none"
-            )
-        place = match.end()
+    position = characters = 0
+
+    def refusal(problem: str) -> CommandError:
+        line = text.count("\n", 0, position) + 1
+        return CommandError(f"{path}: line {line} {problem}")
+
+    while position < len(text):
+        match = _NOTHING.match(text, position) or _QUOTED.match(text, position) or _PLAIN.match(text, position)
+        if match is None:
+            raise refusal("is not valid; expected NAME=VALUE, with a quotation mark at both ends or at none")
+        if match.re is not _NOTHING:
+            try:
+                values[match[1]] = value = _value(match, fill, values)
+            except BadText as error:
+                raise refusal(str(error)) from None
+            characters += len(value or "")
+        if characters > EXPANDED_MAX:
+            raise refusal(f"expands the file to more than {EXPANDED_MAX:,} characters, which is the limit")
+        position = match.end()
     return values
+
+
+def _value(line: re.Match[str], fill: Fill, above: Mapping[str, str | None]) -> str | None:
+    if line.re is _QUOTED:
+        return line[2] if line[3] is None else _ESCAPED.sub(_meant, fill(line[3], above))
+    return None if line[2] is None else fill(_COMMENT.sub("", line[2]).strip(), above)
 
 
 def read_lines(path: str) -> dict[str, str | None]:
     """Return what a file says whose values are as they stand, quotation marks and all."""
-    lines = (line.partition("=") for line in _text(path).splitlines() if line.strip() and not line.startswith("#"))
+    lines = (line.partition("=") for line in _text(path).split("\n") if line.strip() and not line.startswith("#"))
     return {name: value if equals else None for name, equals, value in lines}
 
 

@@ -74,7 +74,11 @@ def _read(paths: Sequence[str], name: str, project: str, copies_folders: bool) -
     if len(paths) > 1:
         raise CommandError(f"--file: {', '.join(paths)} can't be put together; of several, all are Compose files")
     (path,) = paths
-    given = {key.replace("_", "-"): value for key, value in read_toml(path).items()}
+    given: dict[str, Any] = {}
+    for key, value in read_toml(path).items():
+        if (option := key.replace("_", "-")) in given:
+            raise CommandError(f"{path}: {option} is set twice, once with - and once with _. Remove one of them.")
+        given[option] = value
     named, in_project = given.pop("name", ""), str(given.pop("project", ""))
     if not isinstance(named, str):
         raise CommandError(f"{path}: name: {named!r} is not valid; expected a text")
@@ -83,7 +87,10 @@ def _read(paths: Sequence[str], name: str, project: str, copies_folders: bool) -
 
 def _words(path: str, command: Any) -> tuple[str, ...]:
     if isinstance(command, str):
-        return tuple(shlex.split(command))
+        try:
+            return tuple(shlex.split(command))
+        except ValueError as error:
+            raise CommandError(f"{path}: command: {command!r} is not valid; expected shell words ({error})") from None
     if isinstance(command, list | tuple) and all(isinstance(word, str) for word in command):
         return tuple(command)
     raise CommandError(f"{path}: command: {command!r} is not valid; expected a text or a list of texts")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +9,7 @@ import click
 
 from node.cli.exit_codes import CommandError
 from node.errors import InvalidValue
+from scheduler.text_encoding import BadText, parse_json
 
 if TYPE_CHECKING:
     from scheduler.model.settings import AnySetting
@@ -38,7 +38,9 @@ def read_settings(path: str | None, policies: Sequence[str], *, through_agents: 
     if AGENTS not in policies and not through_agents:
         raise CommandError(f"--settings: goes with --policy {AGENTS}, or with --homes and --cluster")
     try:
-        return to_settings(json.loads(read_text(path)), path)
+        return to_settings(parse_json(read_text(path)), path)
+    except BadText as error:
+        raise CommandError(f"{path}: {EXPECTED}, but the file {error}") from None
     except ValueError:
         raise CommandError(f"{path}: {EXPECTED}") from None
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -149,12 +148,13 @@ def _node_type(text: str) -> NodeType:
 
 def _jobs(path: str) -> list[JobSpec]:
     from node.api.job_schema import read_submission
-    from scheduler.text_encoding import BadText, decode_text
+    from node.notation.toml_files import read_text
+    from scheduler.text_encoding import BadText, check_json_depth
 
     try:
-        if Path(path).stat().st_size > JOB_FILE_BYTES_MAX:
-            raise CommandError(f"--job: {path} is larger than {JOB_FILE_BYTES_MAX >> 20} MiB")
-        submission = read_submission(decode_text(Path(path).read_bytes()).encode())
+        text = read_text(path, JOB_FILE_BYTES_MAX)
+        check_json_depth(text)
+        submission = read_submission(text.encode())
     except OSError as error:
         raise CommandError(f"--job: {path}: {(error.strerror or str(error)).lower()}") from None
     except (BadText, InvalidValue) as error:

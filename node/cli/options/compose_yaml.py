@@ -1,0 +1,143 @@
+"""Parses the YAML of one Compose file, within limits on depth and on the expansion of aliases."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import yaml
+
+from scheduler.text_encoding import DEPTH_MAX, TOO_DEEP, BadText
+
+RESET, OVERRIDE = "!reset", "!override"
+VALUES_MAX = 100_000
+CHARACTERS_MAX = 4 << 20
+_STANDARD = "tag:yaml.org,2002:"
+
+
+class Size(NamedTuple):
+    """The size of a document. Every key, scalar, list and table counts as one value."""
+
+    values: int
+    characters: int
+
+    def plus(self, other: Size) -> Size:
+        return Size(self.values + other.values, self.characters + other.characters)
+
+    def excess(self) -> str:
+        """Describe the limit that this size exceeds, or return an empty string."""
+        if self.values > VALUES_MAX:
+            return f"more than {VALUES_MAX:,} values, which is the limit"
+        if self.characters > CHARACTERS_MAX:
+            return f"more than {CHARACTERS_MAX:,} characters, which is the limit"
+        return ""
+
+
+class TaggedTable(dict[Any, Any]):
+    """`instead`: names whose values in another file or service don't count, by their tags."""
+
+    instead: frozenset[str] = frozenset()
+
+
+class _Texts(yaml.SafeLoader):
+    """Reads every plain word as a text, and no name twice in one table.
+
+    An alias shares its anchor's node, so a small file can describe a huge document. The loader therefore measures each
+    node as if its aliases were expanded, and stops at the limits before any value is constructed.
+    """
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.size = Size(0, 0)
+        self._level = 0
+        self._measured: dict[yaml.Node, tuple[Size, int]] = {}
+        """The expanded size and the depth of each complete node."""
+
+    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node:
+        event, before = self.peek_event(), self.size  # type: ignore[no-untyped-call]
+        is_collection = isinstance(event, yaml.CollectionStartEvent)
+        self._level += is_collection
+        self._check(event, 0)
+        node = super().compose_node(parent, index)
+        assert node is not None
+        self._level -= is_collection
+        if not isinstance(event, yaml.AliasEvent):
+            self.size = self.size.plus(Size(1, 0 if is_collection else len(node.value)))
+            own = Size(self.size.values - before.values, self.size.characters - before.characters)
+            below = max((self._measured[each][1] for each in _children(node)), default=0)
+            self._measured[node] = own, below + is_collection
+        elif node in self._measured:
+            self.size = self.size.plus(self._measured[node][0])
+        else:
+            raise _error(event, f"the alias *{event.anchor} is inside its own anchor")
+        self._check(event, self._measured[node][1])
+        return node
+
+    def _check(self, event: yaml.Event, depth: int) -> None:
+        if self._level + depth > DEPTH_MAX:
+            raise _error(event, f"the document {TOO_DEEP}")
+        if excess := self.size.excess():
+            raise _error(event, f"with its aliases expanded, the document has {excess}")
+
+    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
+        names: set[str] = set()
+        for name in (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode) and key.value != "<<"):
+            if name in names:
+                raise yaml.constructor.ConstructorError(None, None, f"{name!r} is there twice", node.start_mark)
+            names.add(name)
+        table = TaggedTable(super().construct_mapping(node, deep))
+        tags = {key.value: value.tag for key, value in node.value if value.tag in (RESET, OVERRIDE)}
+        table.instead = frozenset(tags)
+        for name in (name for name, tag in tags.items() if tag == RESET):
+            table.pop(name, None)
+        return table
+
+    def construct_plain(self, node: yaml.Node) -> Any:
+        if isinstance(node, yaml.MappingNode):
+            return self.construct_mapping(node, deep=True)
+        return self.construct_sequence(node, deep=True) if isinstance(node, yaml.SequenceNode) else node.value
+
+
+for _tag in (RESET, OVERRIDE, *(_STANDARD + name for name in ("map", "int", "float", "bool", "timestamp"))):
+    _Texts.add_constructor(_tag, _Texts.construct_plain)
+for _tag in ("binary", "omap", "pairs", "set"):
+    _Texts.add_constructor(_STANDARD + _tag, _Texts.construct_undefined)
+_Texts.yaml_implicit_resolvers = {
+    first: [(tag, pattern) for tag, pattern in known if tag.endswith((":merge", ":null"))]
+    for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
+}
+
+
+def _children(node: yaml.Node) -> list[yaml.Node]:
+    if isinstance(node, yaml.MappingNode):
+        return [each for pair in node.value for each in pair]
+    return node.value if isinstance(node, yaml.SequenceNode) else []
+
+
+def _error(event: Any, problem: str) -> yaml.YAMLError:
+    return yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
+
+
+@lru_cache(maxsize=128)
+def parse_yaml(text: str) -> tuple[Any, Size]:
+    """Return a document and its expanded size. Raises BadText.
+
+    A deploy reads the file once for each service, so the result is cached. Callers must not modify it.
+    """
+    try:
+        loader = _Texts(text)
+        return loader.get_single_data(), loader.size
+    except yaml.reader.ReaderError as error:
+        line = text.count("\n", 0, error.position) + 1
+        raise BadText(f"line {line}: YAML does not allow the character {text[error.position]!r}") from None
+    except yaml.MarkedYAMLError as error:
+        line_text = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
+        raise BadText(f"{line_text}{error.problem}") from None
+
+
+def size_of(value: Any) -> Size:
+    """Return the size of a parsed value."""
+    if not isinstance(value, dict | list):
+        return Size(1, len(value or ""))
+    sizes = [size_of(each) for each in ([*value, *value.values()] if isinstance(value, dict) else value)]
+    return Size(1 + sum(each.values for each in sizes), sum(each.characters for each in sizes))
