@@ -5,11 +5,16 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from node.cli.commands import settings
+from node.cli.options import compose_document, compose_values, compose_yaml, environment
 from node.config.agent import AgentConfig
+from node.notation import toml_files
 from node.volumes import book
+from scheduler import text_encoding
 from scheduler.home import retention
-from scheduler.model import job_id, messages, service
+from scheduler.model import job, job_id, messages, service, validate
 from scheduler.model.spec import files, gang, networking, placement, queueing, script
+from scheduler.schedules import requests
 from scheduler.settings import store
 
 CONFIG = AgentConfig()
@@ -18,7 +23,7 @@ NUMBERS = {
     "entries of the cluster's settings": [store.ENTRIES_MAX],
     "services; instances of one": [messages.SERVICES_MAX, service.REPLICAS_MAX],
     "schedules": [messages.SCHEDULES_MAX],
-    "tasks of an array": [script.TASKS_MAX],
+    "tasks of an array": [job.MAX_TASKS_PER_JOB],
     "nodes of a gang; its tasks": [gang.GANG_NODES_MAX, gang.GANG_TASKS_MAX],
     "jobs in one submission": [messages.BATCH_MAX],
     "a script": [script.TEXT_BYTES_MAX >> 20],
@@ -33,6 +38,22 @@ NUMBERS = {
     "ended jobs that a home remembers; their tasks": [CONFIG.scheduler.history_jobs_max, retention.ENDED_TASKS_MAX],
     "events that a node keeps; for how long": [CONFIG.events.count_max],
     "sites that a node keeps; of one user": [CONFIG.door.sites_max, CONFIG.door.sites_per_user_max],
+    "one schedule, with its script and environment": [requests.BYTES_MAX >> 10],
+    "a job without its script, including environment and secrets": [validate.SPEC_BYTES_MAX >> 10],
+    "the body of an API request": [CONFIG.api.body_bytes_max >> 20],
+    "size of a Compose file, env file or TOML service file": [toml_files.BYTES_MAX >> 20],
+    "size of a settings file": [settings.FILE_BYTES_MAX >> 20],
+    "nesting depth of YAML, TOML and JSON": [text_encoding.DEPTH_MAX],
+    "length of a number in TOML": [text_encoding.NUMBER_LENGTH_MAX],
+    "values in the Compose files of a deploy": [compose_yaml.VALUES_MAX],
+    "text in the Compose files of a deploy": [compose_yaml.CHARACTERS_MAX],
+    "Compose files in a deploy": [compose_document.FILES_MAX],
+    "services in a deploy": [compose_document.SERVICES_MAX],
+    "length of an `include` or `extends` chain": [compose_document.CHAIN_MAX],
+    "`env_file` entries of a service": [compose_document.FILES_MAX],
+    "nesting depth of variables": [text_encoding.DEPTH_MAX],
+    "text that variables insert into one field": [compose_values.INTERPOLATED_MAX],
+    "values of an env file after interpolation": [environment.EXPANDED_MAX],
 }
 
 
