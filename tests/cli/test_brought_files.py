@@ -198,7 +198,8 @@ def test_all_services_of_a_compose_file_start_in_the_order_they_need(
     for name in ("web", "db"):
         agent.prepare("PUT", f"/v1/services/{name}", service(name=name))
     text = (
-        "services:\n  web: {image: shop, command: serve, depends_on: {db: {condition: healthy}}}\n  db: {image: pg}\n"
+        "services:\n  web: {image: shop, command: serve, depends_on: {db: {condition: service_healthy}}}\n"
+        "  db: {image: pg}\n"
     )
     (folder / "compose.yaml").write_text(text)
     answer = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"), "--env", "V=1")

@@ -120,19 +120,40 @@ def test_a_service_follows_its_volume_to_another_node(lab: CommandLine) -> None:
     lab.ok("service", "rm", "keeper")
 
 
-def test_folders_of_a_compose_file_are_copied_where_that_is_asked(lab: CommandLine, tmp_path: Path) -> None:
-    (tmp_path / "html").mkdir()
+def test_copy_folders_refreshes_read_only_folders_and_keeps_written_data(lab: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text(
-        "name: shop\nservices: {web: {image: busybox, command: sleep 1000, volumes: ['./html:/srv/', './new:/new']}}\n"
+        "name: shop\nservices: {web: {image: busybox, command: sleep 1000, "
+        "volumes: ['./html:/srv/:ro', './data:/data', './data:/backup:ro', './new:/new']}}\n"
     )
     deploy = ("service", "deploy", "--file", tmp_path / "compose.yaml")
     assert "--copy-folders" in lab(*deploy).err
     for text in ("first", "second"):
-        (tmp_path / "html/index.html").write_text(text)
-        lab.ok(*deploy, "--copy-folders")
-        assert lab.ok("exec", "shop-web", "--", "cat", "/srv/index.html").out == text
-    assert lab.ok("exec", "shop-web", "--", "ls", "/new").out == ""
+        for folder in (tmp_path / "html", tmp_path / "data"):
+            folder.mkdir(exist_ok=True)
+            (folder / "file").write_text(text)
+        assert ("data is not copied" in lab.ok(*deploy, "--copy-folders").err) == (text == "second")
+        assert lab.ok("exec", "shop-web", "--", "sh", "-c", "cat /srv/file; printf + >>/data/file").out == text
+    assert lab.ok("exec", "shop-web", "--", "sh", "-c", "ls /new; cat /backup/file").out == "first++"
     lab.ok("service", "rm", "shop-web")
+
+
+def test_import_replaces_files_only_with_overwrite_and_leaves_no_partial_volume(lab: CommandLine) -> None:
+    def volume(*words: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        command = [FOFOCA, "volume", *words]
+        return subprocess.run(command, env=lab.full_environment(), input=data, capture_output=True, check=False)
+
+    run = ("run", "--image", "busybox", "--volume", "rows:/data", "--", "sh", "-c")
+    lab.ok(*run, "printf old >/data/file")
+    archive = volume("export", "rows").stdout
+    lab.ok(*run, "printf new >/data/file")
+    refused = volume("import", "rows", data=archive)
+    assert (refused.returncode, b"--overwrite" in refused.stderr) == (2, True)
+    assert lab.ok(*run, "cat /data/file").out == "new"
+    assert volume("import", "rows", "--overwrite", data=archive).returncode == 0
+    assert lab.ok(*run, "cat /data/file").out == "old"
+    for name in ("rows", "partial"):
+        assert volume("import", name, "--overwrite", data=b"no archive").returncode == 1
+    assert {"rows", "partial"} & volumes(lab).keys() == {"rows"}
 
 
 def test_of_a_volume_that_both_halves_of_a_cut_cluster_made_no_file_is_lost(lab: CommandLine) -> None:

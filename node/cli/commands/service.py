@@ -7,14 +7,13 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 import click
 
 from node.cli import connect, job_body, output
-from node.cli.commands.volume import fill
+from node.cli.commands import compose_volumes
 from node.cli.commands.wait import RETRY_S, ending, may_pass, wait_for
 from node.cli.each import for_each
 from node.cli.exit_codes import TASK_FAILED, CommandError
@@ -84,6 +83,10 @@ class DeployCommand(job.JobCommand):
         for each, meta in contexts:
             if each.params["as_json"]:
                 raise click.UsageError("--json shows one service; name it first", ctx)
+            project = shortened(meta[PROJECT], PROJECT_LENGTH_MAX)
+            with each.scope(cleanup=False):  # a missing external volume stops the deploy before the first service
+                compose_volumes.locate(each.params["named_volumes"], project, each.params["owner"])
+        for each, meta in contexts:
             each.meta.update(meta | {LATER: later})
             with each:
                 super().invoke(each)
@@ -158,9 +161,12 @@ def _take_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
     "--copy-folders",
     is_flag=True,
     expose_value=False,
-    help="Copy folders of this machine that a Compose file names into volumes of yours, again with each deploy.",
+    help="Copy folders of this machine that a Compose file names into volumes. Writable folders are copied once, and "
+    "read-only folders on every deploy.",
 )
 @click.option("--folder", "folders", multiple=True, hidden=True, help="VOLUME=FOLDER to copy, of a Compose file.")
+@click.option("--read-only-folder", "read_only_folders", multiple=True, hidden=True, help="Like --folder, every time.")
+@click.option("--named-volume", "named_volumes", multiple=True, hidden=True, help="KEY=NAME[:external], from Compose.")
 @click.option("--anew", is_flag=True, help="Take nothing over from the version before.")
 @click.option("--plan", is_flag=True, help="Change nothing; say what would happen to each instance.")
 @detach_option
@@ -177,6 +183,8 @@ def deploy(
     as_json: bool,
     owner: str | None,
     folders: tuple[str, ...],
+    read_only_folders: tuple[str, ...],
+    named_volumes: tuple[str, ...],
     **given: Any,
 ) -> None:
     """Start a service, or have it run something else: everything after `--` is the command, options are `submit`'s.
@@ -199,13 +207,19 @@ def deploy(
     body |= {key: value for key, value in (("replicas", replicas), ("at_once", at_once)) if value is not None}
     if project := shortened(context.meta[PROJECT], PROJECT_LENGTH_MAX):
         body.setdefault("placement", {}).setdefault("labels", []).append(LABEL + project)
-    for called, _, folder in (each.partition("=") for each in folders if not plan):
-        fill(f"{project}_{called}" if project else called, Path(folder), given["image"] or "")
-    if context.meta.get(AWAITED) == COMPLETED and not plan:
-        _run_once(connect.agents(), name, body)
-        return
+    if owner and (folders or read_only_folders):
+        raise CommandError("--copy-folders cannot fill another user's volumes. Deploy as that user, without --owner.")
+    compose_volumes.use_named_volumes(body, named_volumes, project, owner)
     agents = connect.agents()
     send = agents.put if anew or WRITTEN in context.meta else agents.patch
+    runs_once = context.meta.get(AWAITED) == COMPLETED
+    if not plan:
+        validate = None if runs_once else partial(send, _path(name), body, owner=owner, plan=1)
+        with job_body.naming_options():
+            compose_volumes.copy_folders(body, folders, read_only_folders, project, validate)
+    if runs_once and not plan:
+        _run_once(agents, name, body)
+        return
     with job_body.naming_options():
         answer = send(_path(name), body, owner=owner, plan=1 if plan else None).json()
     output.print_warnings(answer)

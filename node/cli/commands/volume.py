@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
+import tarfile
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -17,8 +21,10 @@ from node.cli.commands.cp import cp, put
 from node.cli.exec_session import ExecSession
 from node.cli.exit_codes import CommandError
 from node.cli.interactive import wait_until_it_runs
+from node.errors import ApiProblem, ClientError
 
 PLACE = "/volume"
+RELEASE_TIMEOUT_S, RELEASE_POLL_S = 30.0, 0.2
 
 
 @click.group()
@@ -62,46 +68,108 @@ IMAGE = click.option("--image", default="busybox", show_default=True, help="The 
 @connect.asks_node
 def export(name: str, image: str) -> None:
     """Write all that is in a volume to standard output, as a tar: `fofoca volume export data > data.tar`."""
-    if all(each["name"] != name for each in connect.agents().get("/v1/volumes").json()):
+    if name not in volume_nodes():
         raise CommandError(f"you have no volume {name}; see `fofoca volume ls`")
-    _copy(name, image, f"{PLACE}/.", "")
+    with _opened(name, image) as job:
+        _copy(f"{job}:{PLACE}/.", "-")
 
 
 @volume.command("import", short_help="Fill a volume from standard input, a tar.")
 @click.argument("name")
 @IMAGE
+@click.option(
+    "--overwrite", is_flag=True, help="Import into a volume that has files, and replace those of the same name."
+)
 @connect.asks_node
-def import_(name: str, image: str) -> None:
-    """Put what is in a tar on standard input into a volume, which is made if it is not there.
+def import_(name: str, image: str, overwrite: bool) -> None:
+    """Extract a tar archive from standard input into a volume. The volume is created if it does not exist.
 
-    So a volume moves: export it, delete it, and import it again.
+    A volume that already has files is refused without `--overwrite`. To move a volume, export it, delete it, and import
+    it again.
     """
-    _copy(name, image, "", PLACE)
+    is_new = name not in volume_nodes()
+    with _removed_on_failure(name, is_new=is_new), _opened(name, image) as job:
+        if not is_new and not overwrite and not _is_empty(job):
+            raise CommandError(
+                f"Cannot import into the volume {name}: it already has files. Add --overwrite to replace files of the "
+                "same name, or import into a new volume."
+            )
+        _copy("-", f"{job}:{PLACE}")
 
 
-def _copy(name: str, image: str, source: str, target: str) -> None:
-    """Copy out of a volume or into it."""
-    with _opened(name, image) as job:
-        assert cp.callback is not None
-        cp.callback(f"{job}:{source}" if source else "-", f"{job}:{target}" if target else "-")
+def volume_nodes(owner: str | None = None) -> dict[str, str]:
+    """Return the node of each volume that a user has. The default user is the caller."""
+    agents = connect.agents()
+    owner = owner or agents.get("/v1/version").json()["user"]  # an operator's list would include all users
+    return {each["name"]: each["node"] for each in agents.get("/v1/volumes", owner=owner).json()}
 
 
-def fill(name: str, folder: Path, image: str) -> None:
-    """Copy a file of this machine, or what is in a folder, into a volume; one that is not there is taken for empty."""
-    if folder.exists():
-        print(f"fofoca: {folder} is copied into the volume {name}", file=sys.stderr)
-        if any(each["name"] == "busybox" for each in connect.agents().get("/v1/images").json()):
-            image = "busybox"  # few images of applications have less than `sleep`, but some do
-        source, inside = os.path.realpath(folder), "." if folder.is_dir() else folder.name
-        with _opened(name, image) as job:
-            put(ExecSession(connect.agents(), job, {"copy": "put", "path": PLACE, "task": 0}), source, inside)
+def _copy(source: str, target: str) -> None:
+    assert cp.callback is not None
+    cp.callback(source, target)
+
+
+def _is_empty(job: int) -> bool:
+    """Return whether the volume that a job has opened is empty. This reads only the start of its archive."""
+    archive = b""
+    with closing(ExecSession(connect.agents(), job, {"copy": "get", "path": f"{PLACE}/.", "task": 0})) as session:
+        session.end_input()
+        for out, _, code in session.output():
+            archive += out
+            if code or len(archive) > tarfile.RECORDSIZE:  # the archive of an empty directory is one record
+                return False
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        return len(tar.getmembers()) == 1
+
+
+def fill(name: str, source: Path, image: str, node: str, *, is_new: bool) -> None:
+    """Copy a local file, or the contents of a local folder, into a volume on `node`. An empty `node` allows any."""
+    print(f"fofoca: {source} is copied into the volume {name}", file=sys.stderr)
+    agents = connect.agents()
+    if any(each["name"] == "busybox" for each in agents.get("/v1/images").json()):
+        image = "busybox"  # some application images do not have `sleep`
+    inside = "." if source.is_dir() else source.name
+    with _removed_on_failure(name, is_new=is_new), _opened(name, image, node) as job:
+        put(ExecSession(agents, job, {"copy": "put", "path": PLACE, "task": 0}), os.path.realpath(source), inside)
 
 
 @contextmanager
-def _opened(name: str, image: str) -> Iterator[int]:
-    """Have a task that has a volume, for as long as it is needed."""
+def _removed_on_failure(name: str, *, is_new: bool) -> Iterator[None]:
+    """Delete a new volume if filling it fails, so that a partial copy is not mistaken for a complete one later."""
+    try:
+        yield
+    except BaseException:
+        if is_new:
+            _remove_partial(name)
+        raise
+
+
+def _remove_partial(name: str) -> None:
+    deadline = time.monotonic() + RELEASE_TIMEOUT_S
+    while True:
+        try:
+            connect.agents().delete(f"/v1/volumes/{quote(name, safe='')}")
+        except ClientError as error:
+            status = error.status if isinstance(error, ApiProblem) else None
+            if status == HTTPStatus.NOT_FOUND:
+                return
+            if status != HTTPStatus.CONFLICT or time.monotonic() > deadline:
+                advice = f"Delete it with `fofoca volume rm {name}` before you try again."
+                print(
+                    f"fofoca: The volume {name} is incomplete and was not deleted: {error}. {advice}", file=sys.stderr
+                )
+                return
+            time.sleep(RELEASE_POLL_S)  # the job that opened the volume is still stopping
+        else:
+            return
+
+
+@contextmanager
+def _opened(name: str, image: str, node: str = "") -> Iterator[int]:
+    """Run a job that mounts a volume, and cancel it afterwards."""
     agents = connect.agents()
     work = {"argv": ["sleep", "86400"], "image": image, "name": f"volume-{name[:40]}",
+            "constraints": [f"node={node}"] if node else [],
             "files": {"volumes": [{"name": "own", "folder": name, "target": PLACE}]}}  # fmt: skip
     job = agents.post("/v1/jobs", work).json()["id"]
     try:

@@ -18,7 +18,9 @@ from typing import Any, NamedTuple, cast
 from node.cli.exit_codes import CommandError
 from node.cli.options import project
 from node.cli.options.compose_document import FILES_MAX, VARIABLES, read_documents
-from node.cli.options.compose_mounts import configs, secrets, tmpfs, volumes
+from node.cli.options.compose_keys import check_field
+from node.cli.options.compose_mounts import configs, declaration, secrets, tmpfs, volumes
+from node.cli.options.compose_shared import one_of, shared_fields
 from node.cli.options.compose_values import (
     COMPLETED,
     FALSE,
@@ -36,6 +38,7 @@ from node.cli.options.compose_values import (
 from node.cli.options.environment import read_lines, read_variables
 from node.notation.quantities import parse_size
 from node.notation.signal_names import is_systemds
+from node.plain_text import printable
 from scheduler.model.options import OPTIONS
 from scheduler.services import endings
 from scheduler.services.aliases import labels_of
@@ -84,6 +87,11 @@ def read_compose(
     document, services = read_documents(path, overrides)
     called = {_called(each): each for each in services}
     variables = _variables(document.get(VARIABLES) or [f"{Path(path).parent}/.env"])
+    variables[project.VARIABLE] = named = in_project or _project(path, document.get("name"), variables)
+    written, services = services, {key: shared_fields(path, key, each, variables) for key, each in services.items()}
+    if twice := next((each for each in services if called[_called(each)] != each), None):
+        raise CommandError(f"{path}: the services {twice} and {called[_called(twice)]} would both be named "
+                           f"{_called(twice)}. Rename one of them.")  # fmt: skip
     wanted = services if name else _asked_for(path, {key: services[each] for key, each in called.items()}, variables)
     if not name and len(called) > 1:
         raise SeveralServices(_in_order(path, wanted))
@@ -91,10 +99,8 @@ def read_compose(
     if chosen not in called:
         raise CommandError(f"{path}: there is no service {name}; it has {', '.join(called)}")
     service = services[called[chosen]]
-    variables[project.VARIABLE] = named = in_project or _project(path, document.get("name"), variables)
-    tables = (document.get("secrets") or {}, document.get("configs") or {})
-    file = ComposeFile(Path(path).parent, *tables, variables, str(called[chosen]), copies_folders)
-    options = _options(path, str(called[chosen]), service, file)
+    file = ComposeFile(Path(path).parent, document, services, variables, str(called[chosen]), copies_folders)
+    options = _options(path, str(called[chosen]), written[called[chosen]], file)
     options["job-label"] = [*labels_of(_aliases(services, str(called[chosen]))), *_restart(service)]
     conditions = {_waits_for(each, str(called[chosen])) for each in services.values()}
     awaited = next((each for each in (COMPLETED, HEALTHY, STARTED) if each in conditions), "")
@@ -211,22 +217,30 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
         said = filled(table_of(service).get(place) or {}, file.variables)
         file.own = dict(each.split("=", 1) for each in _environment(said, file)["env"] if "=" in each)
         for place, written in table_of(service).items():
-            for option, value in _field(place, filled(written, file.variables), file).items():
+            field = None if place.startswith("x-") else filled(written, file.variables)
+            check_field(place, field, file)
+            for option, value in _field(place, field, file).items():
                 options[option] = [*options.get(option, ()), *value] if isinstance(value, list) else value
         if str(options.get("stop-signal")).upper().removeprefix("SIG") in ("KILL", "9"):
             options |= {"stop-signal": None, "stop-grace": "0s"}
+        place = "networks"
+        _check_networks(file)
         place = "image"
         options[place] = options.get(place) or _built_image(path, service, file)
         place = "entrypoint"
         _check_entrypoint(options)
     except Wrong as error:
         raise CommandError(f"{path}: services.{name}.{place}: {error}") from None
-    except (AttributeError, KeyError, TypeError):
+    except (AttributeError, KeyError, TypeError, ValueError):
         raise CommandError(f"{path}: services.{name}.{place}: is not of the form that Compose files have") from None
     if file.left_out:
         # Ofelia's and swarm-cronjob's labels say when a service runs.
         by_clock = "; `fofoca submit --every` runs jobs by the clock" if ".schedule" in str(service) else ""
-        print(f"fofoca: {path}: left out of {name}: {', '.join(file.left_out)}{by_clock}", file=sys.stderr)
+        print(
+            f"fofoca: {path}: left out of {name}: {', '.join(dict.fromkeys(file.left_out))}{by_clock}", file=sys.stderr
+        )
+    for warning in file.warnings:
+        print(printable(f"fofoca: {path}: warning: {name}: {warning}"), file=sys.stderr)
     return _joined({key: value for key, value in options.items() if value is not None})
 
 
@@ -311,6 +325,7 @@ def _env_file(value: Any, file: ComposeFile) -> Table:
         path = file.folder / str(each.get("path"))
         if truth_of(each.get("required", "true")) or path.exists():
             known = {**variables, **file.variables, **file.own}
+            one_of(each.get("format") or "raw", ("raw",))
             variables |= read_lines(f"{path}") if each.get("format") == "raw" else _read_variables(path, known)
     return {"env-file": [_variable(name, each, file=file) for name, each in variables.items()]}
 
@@ -375,8 +390,7 @@ def _deploy(value: Any, file: ComposeFile) -> Table:
     rules = [_constraint(str(each)) for each in placement.get("constraints") or ()]
     spread = [str(each.get("spread")).removeprefix("node.labels.") for each in placement.get("preferences") or ()]
     at_once = update.get("parallelism")
-    file.left_out += [f"deploy.{name}" for name in said if name not in
-                      ("mode", "replicas", "resources", "placement", "update_config", "restart_policy")]  # fmt: skip
+    file.left_out += [f"the spread over {label}" for label in spread[1:]]
     return {
         "replicas": said.get("replicas"),
         "at-once": at_once if at_once != "0" else None,
@@ -396,7 +410,9 @@ def _constraint(text: str) -> str:
 
 def _resources(said: Table) -> Table:
     most, least = (table_of(said.get(name) or {}) for name in ("limits", "reservations"))
-    devices = [each for each in least.get("devices") or () if "gpu" in (each.get("capabilities") or ())]
+    devices = least.get("devices") or ()
+    if any("gpu" not in (each.get("capabilities") or ()) for each in devices):
+        raise Wrong("only GPUs can be reserved as devices; expected `capabilities: [gpu]`")
     amounts = {
         "limit-cpu": most.get("cpus"),
         "limit-memory": most.get("memory"),
@@ -441,6 +457,16 @@ def _networks(value: Any, file: ComposeFile) -> Table:
     """Of one that all services are in nothing is left out: its aliases count."""
     file.left_out += ["networks"] if set(value if isinstance(value, dict) else list_of(value)) - {"default"} else []
     return {}
+
+
+def _check_networks(file: ComposeFile) -> None:
+    """Check the declarations of a service's networks. All services share one network, so no setting applies."""
+    for name in file.services[file.service].get("networks") or ["default"]:
+        declared = declaration("networks", name, file)
+        if (declared.get("driver") or "bridge") not in ("bridge", "overlay"):
+            raise Wrong(f"networks.{name}.driver: {declared['driver']!r} is not supported; expected bridge or overlay")
+        if truth_of(declared.get("internal") or "false"):
+            file.warnings.append(f"the network {name} is declared internal, but the service is not isolated by it.")
 
 
 def _restart(service: Table) -> list[str]:

@@ -40,13 +40,15 @@ class ComposeFile:
     """What fields of a service refer to, and what was left out of it. `own`: the service's `environment`."""
 
     folder: Path
-    secrets: Table
-    configs: Table
+    document: Table
+    services: Table
+    """All services, with variables interpolated in the fields that concern other services."""
     variables: Mapping[str, str | None]
     service: str = ""
     copies_folders: bool = False
     own: Mapping[str, str] = field(default_factory=dict)
     left_out: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
 
 def table_of(value: Any) -> Table:

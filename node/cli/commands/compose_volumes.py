@@ -1,0 +1,119 @@
+"""Prepares the volumes of a Compose service for `fofoca service deploy`: finds named volumes, and copies folders."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from node.cli import connect
+from node.cli.commands.volume import fill, volume_nodes
+from node.cli.exit_codes import CommandError
+
+OWN = "own"
+"""The same as `scheduler.model.spec.files.OWN`, whose import would slow down every `fofoca service` command."""
+
+
+class Location(NamedTuple):
+    """The `name` and `folder` by which the API addresses a volume."""
+
+    name: str
+    folder: str
+
+
+def locate(named: Iterable[str], project: str, owner: str | None) -> dict[str, tuple[Location, str]]:
+    """Find the volumes that a Compose file declares with `name` or `external`, and change nothing.
+
+    Each item of `named` is `KEY=NAME` or `KEY=NAME:external`. The result has a location and a warning, which may be
+    empty, for each key. Raises CommandError if an external volume does not exist.
+    """
+    declared = [each.partition("=") for each in named]
+    if not declared:
+        return {}
+    own = volume_nodes(owner)
+    nodes = connect.agents().get("/v1/nodes").json()
+    offered = {name for node in nodes for name in (node.get("labels") or {}).get("volumes", "").split(",")} - {OWN}
+    found = {}
+    for key, _, text in declared:
+        name, _, external = text.partition(":")
+        # Earlier releases ignored `name` and `external`, so a service that they deployed has its data here.
+        former = _in_project(project, key)
+        has_former, warning = former != name and former in own, ""
+        location = Location(name, "") if name in offered else Location(OWN, name)
+        if name in offered or name in own:
+            if has_former:
+                warning = f"volumes.{key} is the volume {name}. The data in the volume {former} is not used."
+        elif has_former:
+            location = Location(OWN, former)
+            warning = (
+                f"volumes.{key}: there is no volume {name}, so the service keeps its data in the volume {former}. To "
+                f"move the data, stop the service, export the volume {former} and import it as {name}."
+            )
+        elif external:
+            raise CommandError(
+                f"volumes.{key} is external, but there is no volume {name}. Create it with `fofoca volume import "
+                f"{name}`, or remove `external` to start with an empty volume."
+            )
+        found[key] = location, warning
+    return found
+
+
+def use_named_volumes(body: dict[str, Any], named: Iterable[str], project: str, owner: str | None) -> None:
+    """Point the mounts in a request at the volumes that the Compose file names. Raises CommandError."""
+    found = locate(named, project, owner)
+    for warning in filter(None, (warning for _, warning in found.values())):
+        print(f"fofoca: {warning}", file=sys.stderr)
+    for mount in _mounts(body):
+        if mount["name"] in found:
+            location, _ = found[mount["name"]]
+            mount["name"] = location.name
+            if folder := "/".join(filter(None, (location.folder, mount.get("folder")))):
+                mount["folder"] = folder
+
+
+def copy_folders(
+    body: dict[str, Any],
+    once: Sequence[str],
+    always: Sequence[str],
+    project: str,
+    validate: Callable[[], object] | None,
+) -> None:
+    """Copy local folders, each given as `VOLUME=PATH`, into the volumes of a service.
+
+    The volumes in `once` are writable, so they are filled only when they are created. No service writes to those in
+    `always`. `validate` runs first, because a deploy that is then refused would leave an outdated copy behind.
+    """
+    copies = [(*each.split("=", 1), each in always) for each in dict.fromkeys((*once, *always)) if "=" in each]
+    copies = [(_in_project(project, name), path, refresh) for name, path, refresh in copies if Path(path).exists()]
+    if not copies:
+        return
+    existing = volume_nodes()
+    if validate is not None:
+        validate()
+    used = [_own_name(mount, project) for mount in _mounts(body)]
+    for name, path, refresh in copies:
+        if name in existing and not refresh:
+            print(
+                f"fofoca: {path} is not copied, because the volume {name} exists and services may have written to it. "
+                f"To replace its files, pipe a tar archive into `fofoca volume import --overwrite {name}`.",
+                file=sys.stderr,
+            )
+            continue
+        nodes = volume_nodes()  # all volumes of a service must be on one node
+        node = next((nodes[each] for each in (name, *used) if each in nodes), "")
+        fill(name, Path(path), body.get("image", ""), node, is_new=name not in existing)
+
+
+def _mounts(body: dict[str, Any]) -> list[dict[str, Any]]:
+    return list(body.get("files", {}).get("volumes", ()))
+
+
+def _own_name(mount: dict[str, Any], project: str) -> str:
+    return (
+        str(mount.get("folder", "")).partition("/")[0] if mount["name"] == OWN else _in_project(project, mount["name"])
+    )
+
+
+def _in_project(project: str, name: str) -> str:
+    return f"{project}_{name}" if project else name
