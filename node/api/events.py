@@ -68,6 +68,7 @@ async def list_events(context: RequestContext) -> list[EventDocument] | Response
     cursor = Cursor.parse(after) if after else Cursor()
     from_now = not after and not wanted.since_unix_s
     if follow:
+        context.refuse("limit", "wait_s", because="a stream of events has no end")
         if from_now:
             await events.page(wanted, cursor, 0, newest=True)
         stream = _stream(context, events.follow(wanted, cursor))

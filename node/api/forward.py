@@ -68,6 +68,8 @@ def chosen_tasks(context: RequestContext) -> Ranges:
     """
     word, _, listed = context.path("id").partition(".")
     text = listed or context.text("tasks")
+    if listed and not context.forwarded and context.text("tasks") != listed:  # Forwarding copies them into the path.
+        context.refuse("tasks", because="the job's id already selects tasks")
     element = context.services.jobs.machine.element(job_id(word))
     if element is None:
         return parse_ranges(text, "tasks") if text else ()
@@ -79,6 +81,8 @@ def chosen_tasks(context: RequestContext) -> Ranges:
 def chosen_task(context: RequestContext) -> int:
     """Return the index of the one task that a request is about: `?task=3`, or what an element's id says."""
     element = context.services.jobs.machine.element(job_id(context.path("id")))
+    if element is not None and context.integer("task") not in (0, element[1]):  # Clients send 0 by default.
+        context.refuse("task", because=f"the job's id already selects task {element[1]}")
     return context.integer("task") if element is None else element[1]
 
 

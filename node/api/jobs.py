@@ -62,15 +62,19 @@ async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDo
     work = completed(context, read) if isinstance(read, JobSpec) else [completed(context, each) for each in read]
     work, not_taken = permitted(context, work)
     services, owner, key = context.services, context.principal.name, idempotency_key(context)
+    if context.flag("attached"):
+        if not isinstance(work, JobSpec):
+            raise InvalidValue("attached", "a list", "expected one job")
+        work = replace(work, attached=True)
     if context.flag("test_only"):
+        if context.flag("strict"):
+            await warnings_of(context, work)
         return await queue.forecast(context, work)
     ignored = image_warnings(services, [work] if isinstance(work, JobSpec) else work)[:WARNINGS_MAX]
     warnings = [*await warnings_of(context, work), *not_taken, *ignored]
     told = {"warnings": list(map(str, warnings)), "warning_codes": list(map(code_of, warnings))}
     try:
         if isinstance(work, JobSpec):
-            if context.flag("attached"):
-                work = replace(work, attached=True)
             job_id = await services.jobs.submit(owner, work, key)
             return SubmittedDocument(id=job_id, home=services.node, **told)
         ids = await services.jobs.submit_all(owner, work, key)

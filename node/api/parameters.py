@@ -107,6 +107,26 @@ def unknown(given: Iterable[str], known: Sequence[Parameter]) -> list[str]:
     return [name for name in given if name not in names]
 
 
+def check(given: Iterable[tuple[str, str]], known: Sequence[Parameter]) -> None:
+    """Raise InvalidValue if a known parameter has an invalid value, or two different values.
+
+    This runs before the handler, which may read a parameter only in some cases and reads only its last value.
+    """
+    seen: dict[str, str] = {}
+    for name, text in given:
+        parameter = next((each for each in known if each.name == name), None)
+        if parameter is None:
+            continue
+        if seen.setdefault(name, text) != text:
+            raise InvalidValue(name, text, "expected one value, but the parameter is given more than once")
+        if isinstance(parameter.values, tuple):
+            parameter.choice(text)
+        elif parameter.values == "integer":
+            parameter.integer(text)
+        elif parameter.values != "string":
+            parameter.seconds(text)
+
+
 def refusal(name: str, value: str, known: Sequence[Parameter]) -> InvalidValue:
     """Return the error for a parameter that a request which changes something does not know."""
     names = ", ".join(parameter.name for parameter in known)

@@ -15,7 +15,7 @@ from node.api import problems
 from node.api.http_server import WHOLE_BODY
 from node.api.parameters import Parameter
 from node.api.services import Services
-from node.errors import InvalidValue, TooLarge
+from node.errors import InvalidValue, NotPermitted, TooLarge
 from node.security.tokens import Principal, check_user_name
 from scheduler.model.notice import Notice, NoticeKind, phrase
 from scheduler.model.ranges import Ranges
@@ -100,6 +100,27 @@ class RequestContext:
         if owner:
             check_user_name(owner)
         return owner if me.operator or sees_all else me.name if owner in ("", me.name) else None
+
+    def owner_named(self) -> str:
+        """Return the owner of the object in the path: the `owner` parameter, or by default the caller.
+
+        Raises NotPermitted if a user who is not an operator names somebody else.
+        """
+        owner = self.text("owner") or self.principal.name
+        if owner != self.principal.name:
+            check_user_name(owner)
+            if not self.principal.operator:
+                raise NotPermitted(f"only operators may act on behalf of {owner}; omit the owner to act as yourself")
+        return owner
+
+    def is_given(self, name: str) -> bool:
+        """Return whether the request has a value for this query parameter."""
+        return bool(self.request.query_params.get(name))
+
+    def refuse(self, *names: str, because: str) -> None:
+        """Raise InvalidValue if the request has one of these query parameters, which could have no effect."""
+        for name in filter(self.is_given, names):
+            raise InvalidValue(name, self.request.query_params[name], f"omit it, because {because}")
 
     def declares(self, name: str) -> bool:
         return any(each.name == name for each in self.parameters)

@@ -169,6 +169,9 @@ class Resource:
         unknown = parameters.unknown(given, route.parameters)
         if unknown and method not in READS:
             raise parameters.refusal(unknown[0], given[unknown[0]], route.parameters)
+        parameters.check(given.multi_items(), route.parameters)
+        if parameters.OF_USER in route.parameters:
+            context.owner_named()
         response = await route.answer(context)
         if unknown:
             response.headers[parameters.UNKNOWN_HEADER] = parameters.as_header(unknown)

@@ -69,10 +69,11 @@ class ScheduleBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 @route("GET /v1/schedules", OWNER)
 async def list_schedules(context: RequestContext) -> list[ScheduleDocument]:
     """List the caller's schedules, or those of `owner`. Operators see all."""
-    owner = context.owner_listed()
+    if (owner := context.owner_listed()) is None:
+        return []
     requests = context.services.jobs.machine.parts.schedule_requests
     documents = []
-    for view in requests.views(owner, time.time()) if owner is not None else ():
+    for view in requests.views(owner, time.time()):
         documents.append(document(view))
         await trio.lowlevel.checkpoint()  # Hundreds of schedules must not delay other requests.
     return documents

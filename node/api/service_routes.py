@@ -21,8 +21,7 @@ from node.api.plain_processes import has_no_containers, host_addresses, ignored_
 from node.api.render import shown
 from node.api.request import RequestContext
 from node.api.routes import Answer, route
-from node.errors import InvalidValue, NotPermitted
-from node.security.tokens import check_user_name
+from node.errors import InvalidValue
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import RemoveService, RollBackService, ScaleService, ServiceEvent
 from scheduler.model.job import JobKind, JobSpec, State
@@ -222,10 +221,4 @@ def _key_to_deploy(context: RequestContext, spec: JobSpec) -> str:
 
 
 def named(context: RequestContext) -> tuple[str, str]:
-    name, me = context.path("name"), context.principal.name
-    owner = context.text("owner") or me
-    if owner != me:
-        check_user_name(owner)
-        if not context.principal.operator:
-            raise NotPermitted("only operators see and change what is others'")
-    return owner, name[:NAME_LENGTH_MAX]
+    return context.owner_named(), context.path("name")[:NAME_LENGTH_MAX]

@@ -66,6 +66,8 @@ async def want(context: RequestContext, body: SiteRequest) -> Response:
     """Make a site or change it, and wake it. With wait_s the answer comes once it is awake or the time is over."""
     wait_s, asleep, sites = context.wait_s(), context.flag("asleep"), context.services.sites
     check(body)
+    if asleep and wait_s:
+        context.refuse("wait_s", because="a site that stays asleep has no start to wait for")
     if not _for_all(context) and body.user != context.principal.name:
         raise NotPermitted(
             f"only operators and front ends make sites of others; yours are those of user {_me(context)}"

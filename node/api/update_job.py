@@ -70,6 +70,8 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
     change, former, job_id = decode(_decode, await context.body(), UpdateBody), context.job.spec, context.job.id
     chosen = context.tasks
     if "task" in context.request.query_params:  # as nodes of the first release know it
+        if chosen and chosen != ((context.integer("task"),) * 2,):
+            context.refuse("task", because="the request already selects other tasks")
         chosen = ((context.integer("task"),) * 2,)
     spec = changed(former, change)
     if spec.priority > former.priority and not context.principal.operator:

@@ -47,6 +47,8 @@ _COUNTERS = UsageTotals.__struct_fields__
 )
 async def show(context: RequestContext) -> list[UsageDocument]:
     """Say who used what: by day, account and user, or with `by=job` by job. Users get their own."""
+    if context.text("by") == "job":
+        context.refuse("first", "last", because="usage by job is not recorded per day")
     first, last = _day(context, "first", DAYS_DEFAULT), _day(context, "last", 0)
     own = [*_of_jobs(context)] if context.text("by") == "job" else [*_of_days(context, first, last)]
     if context.forwarded:

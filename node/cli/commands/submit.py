@@ -53,7 +53,7 @@ def submit(
     if beside := next((name for name, value in times.items() if value is not None), None):
         raise click.UsageError(f"--{beside} goes with --every")
     if test_only:
-        forecast = job_body.ask(command, {**given, "strict": False}, test_only=1)
+        forecast = job_body.ask(command, given, test_only=1)
         output.print_json(forecast) if as_json else print(forecast_text(forecast))
         return
     accepted = job_body.ask(command, given)
