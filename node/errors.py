@@ -87,6 +87,10 @@ class WouldWait(NotNow):
         self.warnings = tuple(warnings)
 
 
+class VolumeUnavailable(NotNow):
+    """This node cannot provide a task's volume. The task waits, and the attempt does not count as a failure."""
+
+
 class MissingImage(NotNow):
     """The cluster lacks the image of what would run; its operators have to add it."""
 

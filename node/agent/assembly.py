@@ -242,7 +242,8 @@ class Assembly:
         allowances = read_allowances(
             self._config.files, self._config.security, self._directory.root, self._directory.own_volumes
         )
-        return Grants(allowances, JobSecrets(ring), SecretFiles(self._directory.root / "secrets"), volumes.use)
+        files = SecretFiles(self._directory.root / "secrets")
+        return Grants(allowances, JobSecrets(ring), files, volumes.use, volumes.mark_created)
 
     def _new_work(self, record: HomeRecord, reserve: SpaceReserve) -> NewWorkCheck:
         disk = DiskSpace(self._directory.root, self._config.resources.reserve_disk_bytes, reserve)

@@ -54,7 +54,7 @@ class NodeSites:
         copies = ImageCopies(peers, driver.machine.keepers, fetch, nursery)
         self.local_sites = LocalSites(driver, peers, nursery, copy=copies.ensure_copy)
         self.call_handlers = SiteCallHandlers(
-            driver, peers, self.local_sites, home.resolve_spec, sessions.set_frozen, demand
+            driver, peers, self.local_sites, home.resolve_site_spec, sessions.set_frozen, demand
         )
         self.directory = SiteDirectory(peers, driver.machine.keepers, nursery, published=published)
         self._post = driver.post

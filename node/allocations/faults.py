@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 
-from node.errors import Busy, DiskFull, NodeError, PeerError
+from node.errors import Busy, DiskFull, NodeError, PeerError, VolumeUnavailable
 from node.host.accounts import OtherAccount
 from node.host.errors import HostError
 from node.host.instances import NoneFree
@@ -31,6 +31,7 @@ _LACKING = (
     PeerError,
     RangeTaken,
     RulesRefused,
+    VolumeUnavailable,
 )
 _ERRNOS = frozenset(
     {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ENOBUFS}

@@ -37,6 +37,8 @@ class Grants(msgspec.Struct, frozen=True):
     files: SecretFiles
     use_volumes: Callable[[str, JobSpec], Awaitable[None]] = nothing_of_their_own
     """Called for an owner's task that uses volumes; raises NodeError where it must not start here."""
+    volumes_mounted: Callable[[str, JobSpec], Awaitable[None]] = nothing_of_their_own
+    """Called once such a task has started."""
 
     async def add(
         self, spec: ContainerSpec, allocation: Allocation, runtime: str, able: frozenset[Feature]

@@ -383,6 +383,8 @@ class AllocationRunner:
                     upkeep.check(services.network, began_s)
                 raise
             await services.limiter.started(spec, live.allocation.spec.limits)
+        if job.files.volumes:
+            await services.grants.volumes_mounted(live.allocation.owner, job)
 
     async def _spec(self, allocation: Allocation, image: ImageStack | None) -> ContainerSpec:
         """Return an allocation's container, without devices and network."""

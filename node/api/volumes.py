@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from node.api.forward import at_node, from_all
-from node.api.parameters import OWNER, Parameter
+from node.api.parameters import OF_USER, OWNER, Parameter
 from node.api.request import RequestContext
 from node.api.routes import MISSING, route
 from node.errors import NotFound, NotNow
@@ -21,7 +21,8 @@ PATH = "/v1/volumes"
 
 class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A user's own volume. `size_bytes`: null until its node has measured it, or while it is away. `used_by`: tasks.
-    `was`: its former name, where that came to mean another volume or none, and these files were set aside."""
+    `was`: its former name, where that came to mean another volume or none, and these files were set aside.
+    `missing`: its node is running, but the volume's directory is absent there. Tasks that use it wait."""
 
     name: str
     owner: str
@@ -29,13 +30,16 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int | None = None
     used_by: list[str] = []
     was: str = ""
+    missing: bool = False
 
 
 @route("GET /v1/volumes", OWNER, headers=MISSING)
 async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
     """List users' own volumes. Users get theirs, operators everybody's."""
     volumes, me = context.services.volumes, context.services.node
-    known = volumes.book.of(context.text("owner") if context.principal.operator else context.principal.name)
+    if (owner := context.owner_listed()) is None:
+        return []
+    known = volumes.book.of(owner)
     here = {each.key: _document(context, each) for each in known if each.node == me}
     if context.forwarded:
         return list(here.values())
@@ -46,28 +50,28 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
 
 @route(
     "DELETE /v1/volumes/{name}",
-    OWNER,
-    Parameter("lost", ("no", "yes"), "forget one whose node is gone for good"),
+    OF_USER,
+    Parameter("lost", ("no", "yes"), "forget a volume that is missing, or whose node is permanently gone"),
 )
 async def remove(context: RequestContext) -> VolumeDocument:
     """Delete an own volume with all that is in it. 409 while a task uses it."""
     volumes, name = context.services.volumes, context.path("name")
-    owner = (context.principal.operator and context.text("owner")) or context.principal.name
-    known = next((each for each in volumes.book.of(owner) if each.name == name), None)
+    owner, lost = context.owner_named(), context.flag("lost")
+    known = volumes.book.get(owner, name)
     if known is None:
         raise NotFound(
             f"{owner} has no volume {name}{did_you_mean(name, (each.name for each in volumes.book.of(owner)))}"
         )
     node = known.node
-    if context.flag("lost"):
-        if context.services.member_state(node) == "alive":
-            raise NotNow(f"{node} is there, and has the volume {name}: delete it without lost=yes")
+    if lost and node != context.services.node and context.services.member_state(node) != "alive":
         await volumes.forget(owner, name)
         return _as_known(known)
 
     async def delete() -> VolumeDocument:
         document = _document(context, known)
-        if document.used_by:
+        if lost and volumes.has_directory(owner, name):
+            raise NotNow(f"volume {name} is not lost: {node} is running and has it; to delete it, omit --lost")
+        if document.used_by and not document.missing:
             raise NotNow(f"the volume {name} is used by {first_of(document.used_by, 5)}")
         await volumes.remove(owner, name)
         return document
@@ -89,4 +93,6 @@ def _document(context: RequestContext, volume: OwnVolume) -> VolumeDocument:
         for each in context.services.jobs.machine.allocations()
         if each.owner == volume.owner and not names.isdisjoint(each.spec.files.own_volumes)
     ]
-    return msgspec.structs.replace(_as_known(volume), size_bytes=volumes.sizes.get(volume.key), used_by=users)
+    missing = volumes.is_missing(volume)
+    size_bytes = None if missing else volumes.sizes.get(volume.key)
+    return msgspec.structs.replace(_as_known(volume), size_bytes=size_bytes, used_by=users, missing=missing)

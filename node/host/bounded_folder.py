@@ -7,10 +7,11 @@ Owns the kernel's calls for that. Knows nothing of whose folders they are.
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import os
 import struct
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from node.host.durable_file import held
@@ -34,7 +35,7 @@ def make_bounded(folder: Path, bytes_max: int) -> bool:
     """Make the folder unless it is there, and return whether no more than this fits below it from now on."""
     if not folder.exists():
         _make(folder)
-    with held(os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as opened:
+    with _opened(folder) as opened:
         inode = os.fstat(opened).st_ino
         for bound in (_by_qgroup, _by_project):
             with suppress(OSError):
@@ -42,9 +43,36 @@ def make_bounded(folder: Path, bytes_max: int) -> bool:
     return False
 
 
+def rename_in_place(directory: Path, name: str) -> None:
+    """Rename a directory within its parent, even if it is older than the parent's project quota. Raises OSError.
+
+    The kernel refuses to rename an inode into a directory of another project, so the inode joins that project first.
+    Its inheritance flag stays unset, because renames of the old files inside it would fail in the same way.
+    """
+    try:
+        directory.rename(directory.with_name(name))
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        with _opened(directory.parent) as parent, _opened(directory) as opened:
+            project = _attributes(parent)[3]
+            flags, extent, extents, _, copied = _attributes(opened)
+            fcntl.ioctl(opened, _SET_ATTRIBUTES, _ATTRIBUTES.pack(flags, extent, extents, project, copied))
+        directory.rename(directory.with_name(name))
+
+
+def _opened(directory: Path) -> AbstractContextManager[int]:
+    return held(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+
+
+def _attributes(opened: int) -> tuple[int, ...]:
+    """Return the fields of the inode's `struct fsxattr`."""
+    return _ATTRIBUTES.unpack(fcntl.ioctl(opened, _GET_ATTRIBUTES, bytes(_ATTRIBUTES.size)))
+
+
 def _make(folder: Path) -> None:
     """Make a subvolume where there is such a thing: only these have a qgroup."""
-    with held(os.open(folder.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as parent:
+    with _opened(folder.parent) as parent:
         try:
             fcntl.ioctl(parent, _SUBVOLUME_CREATE, bytearray(struct.pack("=q4088s", 0, os.fsencode(folder.name))))
         except OSError:
@@ -62,7 +90,7 @@ def _by_qgroup(opened: int, inode: int, bytes_max: int) -> bool:
 def _by_project(opened: int, inode: int, bytes_max: int) -> bool:
     """Give the folder a project of its own, called after its inode. What was below it before does not count."""
     project = _OWN_PROJECTS | inode & (_OWN_PROJECTS - 1)
-    flags, extent, extents, _, copied = _ATTRIBUTES.unpack(fcntl.ioctl(opened, _GET_ATTRIBUTES, bytes(28)))
+    flags, extent, extents, _, copied = _attributes(opened)
     wanted = _ATTRIBUTES.pack(flags | _INHERITED, extent, extents, project, copied)
     fcntl.ioctl(opened, _SET_ATTRIBUTES, wanted)
     quota = struct.pack("=8QI4x", bytes_max // _BLOCK_BYTES, 0, 0, 0, 0, 0, 0, 0, _BLOCKS_ARE_SET)

@@ -160,6 +160,10 @@ class SchedulerDriver:
             raise waiting.refusal
         return waiting.outcome.answer
 
+    def dry_run(self, event: Event) -> None:
+        """Handle an event that only runs checks, without waiting for the ledger. Raises SchedulerError."""
+        self.enqueue(self._handle(event))
+
     async def _trouble_with(self, waiting: _Waiting) -> NodeError | None:
         """Return None once it is durable; or why it can't be for now."""
         assert waiting.done is not None

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, cast
 
 import msgspec
@@ -23,15 +24,18 @@ from scheduler.forecast import Forecast
 from scheduler.home.explain import Explanation
 from scheduler.home.updates import UpdateStatus
 from scheduler.model.events import (
+    DeployService,
     Event,
     SetSchedule,
     SubmitJob,
     SubmitJobs,
     UpdateJob,
 )
-from scheduler.model.job import JobSpec, State
+from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.schedule import Schedule, ScheduleView
+from scheduler.model.service import ServiceView
 from scheduler.model.spec.user import HOST_IMAGE
+from scheduler.settings.job_policy import NODE
 
 
 class HomeService:
@@ -51,6 +55,7 @@ class HomeService:
         self.machine = driver.machine
         self.ask: Callable[[Event], Awaitable[Any]] = driver.ask
         """Gives the machine an order that needs nothing added, and returns its answer once that is durable."""
+        self._dry_run = driver.dry_run
         self._images = images
         self._secrets = secrets
         self._image_required = image_required
@@ -65,8 +70,11 @@ class HomeService:
         InvalidValue or DiskFull with nothing changed.
         """
         self._require_space_for(owner, key)
-        spec = await self.resolve_spec(owner, spec)
-        job_id = await self.ask(SubmitJob(owner, spec, time.time(), key))
+        event = SubmitJob(owner, await self.resolve_spec(owner, spec), time.time(), key)
+        if event.spec.files.own_volumes and not self.machine.has_taken(owner, key):
+            self.machine.parts.home.intake.check(event)
+            await self._provide_volumes(owner, event.spec)
+        job_id = await self.ask(event)
         assert isinstance(job_id, int)
         return job_id
 
@@ -85,9 +93,25 @@ class HomeService:
         if known is None or not spec.image_digest:
             spec = await self._resolved(spec)
         spec = self._secrets.seal(owner, spec, *([known.files] if known is not None else []))
-        if self._volumes is not None and spec.files.volumes:
-            spec = await self._volumes.settled(self.machine, owner, spec)
+        return self._named(spec)
+
+    async def resolve_site_spec(self, owner: str, spec: JobSpec) -> JobSpec:
+        """Resolve a site's spec and check its volumes. A new volume is created when the site's container starts."""
+        spec = await self.resolve_spec(owner, spec)
+        await self._provide_volumes(owner, spec, dry_run=True)
         return spec
+
+    async def _provide_volumes(self, owner: str, spec: JobSpec, *, dry_run: bool = False) -> dict[str, str]:
+        """Create the new volumes of a resolved spec, and return the node of each. A dry run only chooses the nodes.
+
+        Call this after all other checks of a request, so that a refused request leaves no volume behind.
+        """
+        if self._volumes is None:
+            return {}
+        planned = await self._volumes.place(self.machine, owner, spec, {})
+        if not dry_run:
+            await self._volumes.create(owner, planned)
+        return planned
 
     async def submit_all(self, owner: str, specs: Sequence[JobSpec], key: str = "") -> list[int]:
         """Take a list of jobs, all or none; once this returns their ids they all survive this node's crash.
@@ -99,11 +123,16 @@ class HomeService:
         unix_s = time.time()
         jobs: list[SubmitJob] = []
         for place, spec in enumerate(specs):
-            try:
+            with _at_position(place):
                 whole = await self.resolve_spec(owner, spec)
-            except InvalidValue as error:
-                raise InvalidValue(f"[{place}].{error.field}", error.value, error.expected) from None
             jobs.append(SubmitJob(owner, whole, unix_s, _key_of(key, place)))
+        if self._volumes is not None and any(each.spec.files.own_volumes for each in jobs):
+            planned: dict[str, str] = {}
+            for place, checked in enumerate(self.machine.parts.home.intake.check_all(jobs)):
+                if isinstance(checked, JobSpec):
+                    with _at_position(place):
+                        planned |= await self._volumes.place(self.machine, owner, jobs[place].spec, planned)
+            await self._volumes.create(owner, planned)
         ids = await self.ask(SubmitJobs(tuple(jobs), unix_s))
         assert isinstance(ids, list)
         return ids
@@ -113,11 +142,27 @@ class HomeService:
         be `new` and is not. `test`: change nothing."""
         spec = await self.resolve_spec(schedule.owner, schedule.spec)
         event = SetSchedule(msgspec.structs.replace(schedule, spec=spec), time.time(), new, test, by)
+        if spec.files.own_volumes:
+            self._dry_run(msgspec.structs.replace(event, test=True))
+            await self._provide_volumes(schedule.owner, spec, dry_run=test)
         return cast("ScheduleView", await self.ask(event))
+
+    async def deploy(self, event: DeployService) -> ServiceView:
+        """Deploy a service whose spec is resolved, or only plan that. Raises the same errors in both cases."""
+        if event.spec.files.own_volumes:
+            self._dry_run(msgspec.structs.replace(event, plan=True))
+            await self._provide_volumes(event.owner, event.spec, dry_run=event.plan)
+        return cast("ServiceView", await self.ask(event))
 
     async def forecast(self, owner: str, spec: JobSpec) -> Forecast:
         """Return what would become of a job; raises what a submission would."""
-        return self.machine.forecast(owner, await self._resolved(self._named(spec)), trio.current_time())
+        self._require_space()
+        spec = await self.resolve_spec(owner, spec)
+        self.machine.parts.home.intake.check(SubmitJob(owner, spec, time.time()))
+        if nodes := set((await self._provide_volumes(owner, spec, dry_run=True)).values()):
+            at_volumes = Constraint(NODE, Operator.IN, tuple(nodes))
+            spec = msgspec.structs.replace(spec, constraints=(*spec.constraints, at_volumes))
+        return self.machine.forecast(owner, spec, trio.current_time())
 
     def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
         """Return why a job would wait however little else ran."""
@@ -172,6 +217,15 @@ class HomeService:
         if self._image_required:
             raise InvalidValue("image", "", "expected the name of an image, such as busybox: containers need one here")
         return spec
+
+
+@contextmanager
+def _at_position(position: int) -> Iterator[None]:
+    """Prefix the field of an InvalidValue with the job's position in its list."""
+    try:
+        yield
+    except InvalidValue as error:
+        raise InvalidValue(f"[{position}].{error.field}", error.value, error.expected) from None
 
 
 def _key_of(key: str, place: int) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
-from typing import cast
 
 import trio
 from msgspec.structs import replace
@@ -67,7 +66,7 @@ class ServiceControl:
         spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
         spec = await self._home.resolve_spec(owner, spec, self.spec_of(service_key(owner, name)))
         order = DeployService(owner, name, spec, replicas, at_once, time.time(), plan, by, operator=operator)
-        return cast("ServiceView", await self._home.ask(order))
+        return await self._home.deploy(order)
 
     def restart_of(self, key: str, by: str) -> DeployService:
         """Return the order to have new instances of what a service runs; UnknownService."""

@@ -6,6 +6,10 @@ that name it at the same time, and all nodes remember where it lies. Operators' 
 
 Both halves of a cut cluster may make a volume of one name, and a host that was given up may come back. Then the newer
 word counts, and the node that has the other files sets them aside as a volume of another name.
+
+Once a volume's directory exists, its node marks the entry as created on all nodes. If the directory is absent later,
+because the host was reinstalled or a disk is not mounted, the volume is missing. Its tasks then wait until the
+directory is back or the owner removes the volume.
 """
 
 from __future__ import annotations
@@ -14,8 +18,8 @@ import os
 import shutil
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
 
@@ -23,10 +27,11 @@ import trio
 from msgspec.structs import replace
 
 from node import logs
-from node.errors import InvalidValue, NotNow, PeerError
-from node.host.bounded_folder import make_bounded
+from node.errors import Busy, InvalidValue, NotNow, PeerError, PeerUnreachable, VolumeUnavailable
+from node.host.bounded_folder import make_bounded, rename_in_place
+from node.host.durable_file import held
 from node.host.volumes import NAME
-from node.peers.rpc import Peers
+from node.peers.rpc import Peers, of_all
 from node.peers.shared_map import MapExchange, encode
 from node.rhythm import rest
 from node.volumes.book import OwnVolume, VolumeBook, decode
@@ -35,7 +40,7 @@ from scheduler.model.events import VolumesMoved
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.settings import AnySetting
-from scheduler.model.spec.files import OWN, Volume
+from scheduler.model.spec.files import OWN, VOLUME_UNAVAILABLE, Volume
 from scheduler.scheduler import Scheduler
 from scheduler.services.projects import project_of
 from scheduler.settings.job_policy import NODE
@@ -67,7 +72,11 @@ class OwnVolumes:
         self._configured = [VolumeRoom(size_bytes_max=bytes_max)] if bytes_max else []
         self._bounded: dict[str, int] = {}
         """To how much the file system has been asked to bound each user's volumes here."""
-        self._peers = peers
+        self._missing: set[OwnVolume] = set()
+        """The missing volumes of this node for which an event was recorded."""
+        self._is_refreshed = False
+        """Whether the book was compared with another node's since the agent started."""
+        self._peers, self._alive = peers, alive
         self._others = MapExchange(book, TELL, peers, alive, self._took)
         self._others_rooms = MapExchange(rooms, ROOMS, peers, alive)
         peers.register(CLAIM, self._on_claim)
@@ -85,45 +94,103 @@ class OwnVolumes:
         volumes = tuple(each if each.name in offered else _as_own(each, project) for each in spec.files.volumes)
         return replace(spec, files=replace(spec.files, volumes=volumes))
 
-    async def settled(self, machine: Scheduler, owner: str, spec: JobSpec) -> JobSpec:
-        """Return a spec whose own volumes are named as such, each with a node that it lies on from now on.
+    async def place(self, machine: Scheduler, owner: str, spec: JobSpec, planned: Mapping[str, str]) -> dict[str, str]:
+        """Choose a node for each new volume of a spec that `named` returned. Nothing is created.
 
-        The machine sends there whatever names one, also when it has moved since. InvalidValue, NotNow.
+        `planned` holds the choices for earlier jobs of the same request. The result is empty while no node could run
+        the job. Raises InvalidValue, InvalidSpec, NotNow or Busy if the volumes cannot be created.
         """
-        spec = self.named(machine, spec)
-        givers = sorted(node for node, names in _offers(machine).items() if OWN in names)
         names = spec.files.own_volumes
-        if not names or not givers:
-            return spec
+        if not names or not _providers(machine):
+            return {}
         if "" in names:
             raise InvalidValue("files.volumes.folder", "", "expected the name of a volume, such as own/data")
-        nodes = {name: self.book.node_of(owner, name) for name in names}
+        if not self._is_refreshed and not all(self.book.node_of(owner, name) for name in names):
+            await self._refresh()
+        nodes = {name: self.book.node_of(owner, name) or planned.get(name, "") for name in names}
         if len(known := sorted({node for node in nodes.values() if node})) > 1:
             where = ", ".join(f"{name} is on {node}" for name, node in nodes.items() if node)
             raise InvalidValue("files.volumes", where, "expected volumes that lie on one node")
+        new = [name for name, node in nodes.items() if not node]
+        if not new:
+            return {}
+        self.book.check_limits(owner, len(planned) + len(new))
         node = known[0] if known else await self._choose(machine, owner, spec)
-        for name in (name for name, lies_on in nodes.items() if node and not lies_on):
-            node = await self._claim(owner, name, node, givers)
-        return spec
+        return dict.fromkeys(new, node) if node else {}
+
+    async def create(self, owner: str, planned: Mapping[str, str]) -> None:
+        """Register the volumes that `place` chose nodes for. Raises Busy if a limit was reached in the meantime.
+
+        If a concurrent request put one of them on another node, the volumes that were planned beside it follow.
+        """
+        instead: dict[str, str] = {}
+        for name, node in planned.items():
+            instead[node] = await self._claim(owner, name, instead.get(node, node))
 
     async def use(self, owner: str, spec: JobSpec) -> None:
-        """Keep a task from an empty folder while its volume lies elsewhere; one that is not there begins here. NotNow.
+        """Prepare a task's volumes on this node, and register those that are new.
 
-        A job may have waited while its volume was moved or deleted.
+        The task never gets an empty directory in place of existing data. Raises VolumeUnavailable if a volume is
+        missing or cannot be created here, and NotNow if it is on another node.
         """
         me, names = self._peers.name, spec.files.own_volumes
+        if not all(self.book.get(owner, name) and self.has_directory(owner, name) for name in names):
+            with _as_unavailable():
+                await self._refresh_unless_missing(owner, names)
         for name in names:
             if not self.book.node_of(owner, name):
-                self._check_room(owner)
-            node = self.book.node_of(owner, name) or await self._claim(owner, name, me, [me])
+                with _as_unavailable():
+                    self._check_room(owner)
+            node = self.book.node_of(owner, name) or await self._claim(owner, name, me)
             if node != me:
                 raise NotNow(f"its volume {name} lies on {node} now")
+            if (entry := self.book.get(owner, name)) is not None and self._report_if_missing(entry):
+                raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {_describe_missing(entry)}")
         settings = self._settings()
         rooms = [each.size_bytes_max for each in self._rooms_here() if each.is_for(owner, settings)]
         if names and rooms and self._bounded.get(owner) != (most := max(rooms) // OWNERS_SHARE):
             if not await trio.to_thread.run_sync(make_bounded, self._folder / owner, most):
                 log.info("the file system does not bound a user's volumes", owner=owner)
             self._bounded[owner] = most
+
+    async def mark_created(self, owner: str, spec: JobSpec) -> None:
+        """Record on all nodes that the volumes of a task that has just started hold data."""
+        await self._mark_created(self.book.get(owner, name) for name in spec.files.own_volumes)
+
+    async def _mark_created(self, entries: Iterable[OwnVolume | None]) -> None:
+        new = [each for each in entries if each is not None and each.node == self._peers.name and not each.created]
+        if not new:
+            return
+        stored = await trio.to_thread.run_sync(_flush_existing, self._folder, new)
+        if marked := [replace(each, created=True) for each in stored]:
+            await self._others.take(marked)
+            await self._others.tell_all(*marked)
+
+    async def _refresh_unless_missing(self, owner: str, names: Sequence[str]) -> None:
+        """Refresh the book, but not on each retry of a task that waits for a missing volume."""
+        if not any(self.book.get(owner, name) in self._missing for name in names):
+            await self._refresh()
+
+    async def _refresh(self) -> None:
+        """Merge the other nodes' books, because a reinstalled host starts with an empty one.
+
+        Raises NotNow if the book is empty and other nodes are alive, but none responds.
+        """
+        unreachable: list[str] = []
+
+        async def fetch(node: str) -> bool:
+            try:
+                await self._others.take(decode(await self._peers.call(node, TELL, encode(()), TIMEOUT_S)))
+            except (PeerError, Busy) as error:  # Releases without volumes refuse the call.
+                log.info("cannot fetch a node's list of volumes", node=node, why=str(error))
+                unreachable.extend([node] if isinstance(error, PeerUnreachable | Busy) else [])
+                return False
+            return True
+
+        if any((await of_all(self._alive(), fetch)).values()):
+            self._is_refreshed = True
+        elif unreachable and not self.book.entries():
+            raise NotNow(f"cannot check whether the volume exists: {unreachable[0]} does not respond; try again")
 
     async def _choose(self, machine: Scheduler, owner: str, spec: JobSpec) -> str:
         """Return a node with room for a new volume that could run the job, best one that could do so now.
@@ -143,10 +210,11 @@ class OwnVolumes:
             raise NotNow(f"no node has room for a new volume of {owner}'s: {why}")
         return ""
 
-    async def _claim(self, owner: str, name: str, node: str, givers: list[str]) -> str:
+    async def _claim(self, owner: str, name: str, node: str) -> str:
         """Have a new volume lie on a node, unless it lies on another one by now; return which it is."""
         wanted = self.book.next(owner, name, node, time.time())
-        for keeper in (rendezvous_choice(wanted.key, givers), self._peers.name):
+        providers = _providers(self._machine) if self._machine is not None else []
+        for keeper in (rendezvous_choice(wanted.key, providers or [self._peers.name]), self._peers.name):
             try:
                 answer = await self._peers.call(keeper, CLAIM, encode((wanted,)), TIMEOUT_S)
                 await self._others.take(decode(answer))
@@ -189,12 +257,33 @@ class OwnVolumes:
         self._moved(VolumesMoved({entry.key: entry.node}))
         if former is not None and former.node == self._peers.name != entry.node:
             self._rest.cancel()
+        self._report_if_missing(entry)
 
     # --- those that lie here
 
     def are_offered(self) -> bool:
         """Whether this node has room for some users' volumes, or still has volumes."""
-        return bool(self.sizes or self._rooms_here())
+        return bool(self.sizes or self._missing or self._rooms_here())
+
+    def is_missing(self, entry: OwnVolume) -> bool:
+        """Return whether a volume was created on this node and its directory is absent now."""
+        return entry.created and entry.node == self._peers.name and not self.has_directory(entry.owner, entry.name)
+
+    def has_directory(self, owner: str, name: str) -> bool:
+        """Return whether the volume's directory exists on this node."""
+        return os.path.isdir(self._folder / owner / name)
+
+    def _report_if_missing(self, entry: OwnVolume) -> bool:
+        """Return whether a volume is missing, and record an event the first time that it is."""
+        if self.book.get(entry.owner, entry.name) != entry or not self.is_missing(entry):
+            self._missing.discard(entry)
+            return False
+        if entry not in self._missing:
+            self._missing.add(entry)
+            log.error("a volume is missing", directory=str(self._folder / entry.key))
+            text = f"volume {_describe_missing(entry)}"
+            self._notify([Notice(NoticeKind.VOLUME_MISSING, text, node=entry.node, owner=entry.owner)])
+        return True
 
     def _rooms_here(self) -> list[VolumeRoom]:
         me = self._machine.node_status(self._peers.name) if self._machine is not None else None
@@ -209,7 +298,7 @@ class OwnVolumes:
         """Delete a volume that lies here and that nothing uses, with all that is in it; OSError."""
         place, going = self._folder / owner / name, self._folder / owner / f".removed-{time.monotonic_ns()}"
         if place.exists():
-            place.rename(going)
+            rename_in_place(place, going.name)
         await self.forget(owner, name)
         if going.exists():
             await trio.to_thread.run_sync(shutil.rmtree, going)
@@ -234,14 +323,23 @@ class OwnVolumes:
         """Set aside what is superseded and measure the rest, now and then and when one is taken from this node."""
         while True:
             self._rest = trio.CancelScope()
-            for place in await trio.to_thread.run_sync(_places, self._folder, abandon_on_cancel=True):
+            places = await trio.to_thread.run_sync(_places, self._folder, abandon_on_cancel=True)
+            for place in places:
                 try:
                     await self._set_aside_if_superseded(place)
                 except OSError as error:
                     log.warning("a superseded volume can't be set aside", folder=str(place), why=str(error))
+            await self._reconcile({f"{each.parent.name}/{each.name}" for each in places})
             with self._rest:
                 self.sizes = await trio.to_thread.run_sync(_sizes, self._folder, abandon_on_cancel=True)
                 await rest(MEASURE_S)
+
+    async def _reconcile(self, existing: set[str]) -> None:
+        """Compare the book with the `existing` directories. This also marks volumes of earlier releases."""
+        here = [each for each in self.book.entries() if each.node == self._peers.name]
+        for entry in {*self._missing, *(each for each in here if each.key not in existing)}:
+            self._report_if_missing(entry)
+        await self._mark_created(here)
 
     async def _set_aside_if_superseded(self, place: Path) -> None:
         """Give files another name that are not the volume of theirs. Tasks that have them mounted keep them."""
@@ -250,7 +348,7 @@ class OwnVolumes:
             return
         entry = self.book.aside(owner, name, me, folders, time.time())
         await self._others.take((entry,))  # first: a folder without an entry would be seen by nobody
-        await trio.Path(place).rename(place.with_name(entry.name))
+        await trio.to_thread.run_sync(rename_in_place, place, entry.name)
         there = self.book.node_of(owner, name)
         why = f"was made twice, and is the one on {there}" if there else f"was deleted while {me} had files of it"
         text = f"the volume {name} {why}; the files on {me} are the volume {entry.name} now"
@@ -262,6 +360,42 @@ def _offers(machine: Scheduler) -> dict[str, set[str]]:
     """Return the names of the volumes that each node offers."""
     reports = (node.report for node in machine.nodes())
     return {each.node: set(dict(each.labels).get("volumes", "").split(",")) for each in reports if each is not None}
+
+
+def _providers(machine: Scheduler) -> list[str]:
+    """Return the nodes that can store users' volumes."""
+    return sorted(node for node, names in _offers(machine).items() if OWN in names)
+
+
+@contextmanager
+def _as_unavailable() -> Iterator[None]:
+    """Turn a refusal into VolumeUnavailable, so that the task waits instead of failing."""
+    try:
+        yield
+    except NotNow as error:
+        raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {error}") from None
+
+
+def _describe_missing(entry: OwnVolume) -> str:
+    return (
+        f"{entry.name} is missing on {entry.node}; mount or restore its disk, "
+        f"or give up its data with `fofoca volume rm --lost {entry.name}`"
+    )
+
+
+def _flush_existing(root: Path, entries: Iterable[OwnVolume]) -> list[OwnVolume]:
+    """Return the volumes whose directories exist, after making sure that these survive a power cut."""
+    flushed = []
+    for entry in (each for each in entries if os.path.isdir(root / each.key)):
+        try:
+            for directory in (root / entry.owner, root):
+                with held(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as opened:
+                    os.fsync(opened)
+        except OSError as error:
+            log.warning("cannot flush a volume's directory", volume=entry.key, why=str(error))
+        else:
+            flushed.append(entry)
+    return flushed
 
 
 def _as_own(volume: Volume, project: str) -> Volume:

@@ -68,6 +68,7 @@ from scheduler.model.messages import (
 )
 from scheduler.model.notice import Notice, NoticeKind, phrase
 from scheduler.model.resources import WHOLE_NODE
+from scheduler.model.spec.files import VOLUME_UNAVAILABLE
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.overcommit.node import NodeOvercommit, claim_of
 from scheduler.settings.shared import Part, Shared
@@ -310,7 +311,8 @@ class Executor(Part):
             local.running, local.unhealthy, local.sent_away = False, "", ""
             self.instances.changed(local)
             self._withdraw_requests(local.allocation)
-            if event.result.unfit:
+            # Every user can read a node's report, so it must not name one user's volume.
+            if event.result.unfit and not (event.result.error or "").startswith(VOLUME_UNAVAILABLE):
                 self.reporter.lacked(fx, event.result.describe())
             local.write(fx)
             self._keep_end(fx, local.allocation)

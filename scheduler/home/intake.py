@@ -105,34 +105,46 @@ class Intake(Part):
 
     def on_submit_job(self, fx: Effects, event: SubmitJob) -> int:
         """Take a job and place what can be placed at once; returns its id. Raises before anything changed."""
+        checked = self.check(event)
+        return checked if isinstance(checked, int) else self._take(fx, event, checked)
+
+    def check(self, event: SubmitJob) -> JobSpec | int:
+        """Run all checks of `on_submit_job` without changing anything.
+
+        Returns the spec as it would be queued, or the job's id if the submission is a repetition.
+        """
         known = self.idempotency_keys.find(event)
         if known is not None:
             return known
         self._job_policy.check_count(event.owner, self.backlog.count(event.owner), 1)
         spec = self.checked(event)
         self.backlog.check(event.owner, 1, self._size)
-        return self._take(fx, event, spec)
+        return spec
 
     def on_submit_jobs(self, fx: Effects, events: Sequence[SubmitJob]) -> list[int]:
         """Take jobs of one owner, all or none, each as if it came by itself; returns their ids."""
+        return [
+            each if isinstance(each, int) else self._take(fx, event, each)
+            for event, each in zip(events, self.check_all(events), strict=True)
+        ]
+
+    def check_all(self, events: Sequence[SubmitJob]) -> list[JobSpec | int]:
+        """Run all checks of `on_submit_jobs` without changing anything, and return what `check` would for each job."""
         known = [self.idempotency_keys.find(event) for event in events]
         owner, coming, size = events[0].owner if events else "", known.count(None), 0
         if coming:
             self._job_policy.check_count(owner, self.backlog.count(owner), coming)
             self.backlog.check(owner, coming, 0)
-        taken: list[JobSpec | None] = []
+        taken: list[JobSpec | int] = []
         for position, (event, id_) in enumerate(zip(events, known, strict=True)):
             try:
-                taken.append(self.checked(event) if id_ is None else None)
+                taken.append(self.checked(event) if id_ is None else id_)
                 size += self._size if id_ is None else 0
             except InvalidSpec as error:
                 raise InvalidSpec(f"[{position}].{error.field}", error.value, error.expected) from None
         if coming:
             self.backlog.check(owner, coming, size)
-        return [
-            self._take(fx, event, spec) if spec is not None else id_ or 0
-            for event, spec, id_ in zip(events, taken, known, strict=True)
-        ]
+        return taken
 
     def checked(self, event: SubmitJob) -> JobSpec:
         """Return the spec as it is to be queued, or raise why it can't be taken."""

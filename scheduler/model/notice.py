@@ -57,6 +57,7 @@ class NoticeKind(enum.StrEnum):
     SCHEDULE_MISSED = "schedule.missed"  # moments at which no node could start runs
     SCHEDULE_REMOVED = "schedule.removed"
     VOLUME_RENAMED = "volume.renamed"  # it is set aside: its name means another one now
+    VOLUME_MISSING = "volume.missing"  # its directory is absent from its node
     SETTING_CHANGED = "setting.changed"
     SETTING_REMOVED = "setting.removed"
     KEYS_CHANGED = "keys.changed"

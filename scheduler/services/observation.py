@@ -16,6 +16,7 @@ from msgspec import structs
 from scheduler.core.rollout import FAILURES_MAX, RolloutInstance
 from scheduler.home.explain import describe_excluded
 from scheduler.home.jobs import Job
+from scheduler.home.unfit_nodes import describe_unfit
 from scheduler.model.condition import NO_CONDITION, HealthState
 from scheduler.model.job import State
 from scheduler.model.service import Instance, InstanceState, InstanceView, Service
@@ -110,7 +111,8 @@ class ServiceObserver(Part):
         elif not is_ready:
             waits_s = self._without_room_s(job, now)
             # Without the seconds left, which would be news each time.
-            why = self._absence(job, inf) or self._why(job)
+            unfit = describe_unfit(job, inf) if job.waiting else []
+            why = self._absence(job, inf) or "; ".join(unfit) or self._why(job)
         unhealthy = any(each.result is not None and bool(each.result.unhealthy) for each in task.previous)
         failures = max(task.tries, FAILURES_MAX if unhealthy else 0)
         version = job.spec.service.version

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import re
+import shutil
 import subprocess
 import tarfile
 from collections.abc import Iterator
@@ -55,7 +56,9 @@ def test_what_names_a_volume_finds_what_was_written_and_nobody_else_does(lab: Co
     assert on_volume(ana, "data", "cat /data/x; hostname").startswith("ana\n")
     assert on_volume(bo, "data", "ls /data") == ""
     assert (list(volumes(ana)), list(volumes(bo))) == (["data"], ["data"])
-    assert bo("volume", "rm", "data", "--owner", "ana").code == 0, "a user's word for another owner counts for nothing"
+    assert "only operators may act on behalf of ana" in bo("volume", "rm", "data", "--owner", "ana").err
+    assert bo.ok("volume", "ls", "--owner", "ana", "--json").json == []
+    bo.ok("volume", "rm", "data")
     assert (list(volumes(ana)), list(volumes(bo))) == (["data"], [])
 
 
@@ -182,6 +185,29 @@ def test_of_a_volume_that_both_halves_of_a_cut_cluster_made_no_file_is_lost(lab:
     assert on_volume(lab, "twice", "cat /data/x") == "second\n"
     lab.ok("volume", "rm", "twice")
     assert on_volume(lab, "twice-on-n1", "cat /data/x") == "first\n"
+
+
+def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLine) -> None:
+    line = "echo started >>/data/x; exec sleep 1000"
+    lab.ok("service", "deploy", "db", "--image", "busybox", "--volume", "rows:/data", "--", "sh", "-c", line)
+    node = volumes(lab)["rows"]
+    assert "is not lost" in lab("volume", "rm", "--lost", "rows").err
+    lab.ok("lab", "kill", node, "--host")
+    data = Path(f"/var/lib/fofoca-lab-{lab.lab}/{node}")
+    shutil.rmtree(data / "volumes")
+    (data / "volume-nodes").unlink()
+    lab.ok("lab", "start", node)
+    missing = f"rows is missing on {node}"
+    eventually("the service reports it", lambda: missing in lab("service", "show", "db").out, 90)
+    (instance,) = lab.ok("service", "show", "db", "--json").json["instances"]
+    eventually("explain reports it", lambda: missing in lab.ok("explain", instance["job"]).out)
+    assert f"missing on {node}" in lab.ok("volume", "ls").out
+    assert missing in lab.ok("events", "--kind", "volume.missing").out
+    assert "rows" not in lab.ok("nodes", "--json").out, "other users can read this"
+    assert not list(data.glob("volumes/*/rows"))
+    lab.ok("volume", "rm", "--lost", "rows")
+    eventually("it starts empty", lambda: lab("exec", "db", "--", "cat", "/data/x").out == "started\n", 60)
+    lab.ok("service", "rm", "db")
 
 
 def test_settings_give_room_by_node_and_account_where_the_configuration_gives_none(lab: CommandLine) -> None:

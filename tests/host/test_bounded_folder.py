@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.host.bounded_folder import make_bounded
+from node.host.bounded_folder import make_bounded, rename_in_place
 
 MIB = 1 << 20
 DISKS = {
@@ -52,6 +52,10 @@ def test_no_more_fits_below_a_folder_than_its_bound(tmp_path: Path, kind: str) -
             run("btrfs", "quota", "enable", mounted)
         assert make_bounded(mounted / "ana", 10 * MIB)
         assert make_bounded(mounted / "bo", 10 * MIB)
+        (mounted / "cleo/older/inner").mkdir(parents=True)
+        make_bounded(mounted / "cleo", 10 * MIB)
+        rename_in_place(mounted / "cleo/older", "renamed")  # It predates the quota.
+        (mounted / "cleo/renamed/inner").rename(mounted / "cleo/renamed/still-movable")
         (mounted / "ana/data").mkdir()
         assert fits(mounted / "ana/data/some", 5 * MIB)
         assert not fits(mounted / "ana/data/more", 20 * MIB)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from itertools import permutations
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from node.errors import Busy
-from node.volumes.book import OWNERS_MAX, OwnVolume, VolumeBook
+from node.volumes.book import OWNERS_MAX, TOMBSTONES_MAX, VOLUMES_MAX, OwnVolume, VolumeBook
 from node.volumes.rooms import RoomEntry, Rooms, VolumeRoom, why_full
 from scheduler.model.job import Constraint
 from scheduler.model.settings import Account, User
@@ -43,6 +44,35 @@ def test_one_user_has_no_more_than_his_share_and_old_ones_can_still_be_removed(t
         book.next("ana", "more", "n1", 0.0)
     assert book.next("bo", "more", "n1", 0.0).node == "n1"
     assert book.next("ana", "v1", "", 0.0).version == 2
+
+
+def test_deleted_volumes_do_not_count_and_only_the_newest_are_remembered(tmp_path: Path) -> None:
+    book = VolumeBook(tmp_path / "none")
+    book.merge([FIRST, *(OwnVolume("eve", f"v{number}", "", number) for number in range(VOLUMES_MAX))])
+    assert book.next("bo", "new", "n1", 0.0).node == "n1"
+    assert len(book.entries()) == TOMBSTONES_MAX + 1
+    assert book.is_superseded("eve", f"v{VOLUMES_MAX - 1}", "n1")
+    book.merge(OwnVolume(f"user{number}", "data", "n1", 1) for number in range(VOLUMES_MAX - 2))
+    book.check_limits("bo", 1)
+    with pytest.raises(Busy, match="the limit is 50,000"):
+        book.check_limits("bo", 2)
+
+
+def test_created_flag_survives_released_nodes_and_never_undoes_a_deletion(tmp_path: Path) -> None:
+    class Released(msgspec.Struct, array_like=True):
+        owner: str
+        name: str
+        node: str
+        version: int
+        was: str = ""
+
+    created = msgspec.structs.replace(FIRST, created=True)
+    relayed = msgspec.msgpack.encode(msgspec.msgpack.decode(msgspec.msgpack.encode([created]), type=list[Released]))
+    book = VolumeBook(tmp_path / "none")
+    book.merge([FIRST, created, *book.decode(relayed)])
+    assert book.get("ana", "data") == created
+    book.merge([OwnVolume("ana", "data", "", FIRST.version + 1), created])
+    assert book.get("ana", "data") is None
 
 
 def test_files_that_are_not_the_volume_of_their_name_get_one_that_is_free(tmp_path: Path) -> None:

@@ -32,6 +32,12 @@ def volume() -> None:
     """Volumes of your own: `--volume data:/var/lib/data` makes one called data, and what names it later finds it."""
 
 
+def _note(listed: dict[str, Any]) -> str:
+    if listed.get("missing"):
+        return f"missing on {listed['node']}; restore it, or run `fofoca volume rm --lost {listed['name']}`"
+    return f"set aside; was {listed['was']}" if listed.get("was") else ""
+
+
 @volume.command("ls", short_help="List your volumes.")
 @click.option("--owner", metavar="NAME", help="Only this user's.")
 @connect.asks_node
@@ -39,7 +45,7 @@ def volume() -> None:
     VOLUME="name", OWNER="owner", NODE="node",
     SIZE=lambda each: "" if each["size_bytes"] is None else output.size(each["size_bytes"]),
     USED_BY=lambda each: " ".join(each["used_by"]),
-    NOTE=lambda each: f"set aside; was {each['was']}" if each.get("was") else "",
+    NOTE=_note,
 ))  # fmt: skip
 def list_volumes(owner: str | None) -> Any:
     """List your volumes, with the node on which each lies; operators see everybody's."""
@@ -49,7 +55,7 @@ def list_volumes(owner: str | None) -> Any:
 @volume.command("rm", short_help="Delete volumes with their data.")
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @click.option("--owner", metavar="NAME", help="Whose they are, where an operator deletes them.")
-@click.option("--lost", is_flag=True, help="Forget those whose node is gone for good.")
+@click.option("--lost", is_flag=True, help="Forget volumes that are missing, or whose node is permanently gone.")
 @connect.asks_node
 def remove(names: tuple[str, ...], owner: str | None, lost: bool) -> None:
     """Delete volumes with all that is in them. Nothing else ever does."""

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 
 from scheduler.model.spec.part import Part, require
 
+VOLUME_UNAVAILABLE = "volume unavailable"
+"""The prefix of the error of an attempt whose node cannot provide one of the owner's volumes."""
 OWN = "own"
 """The name of the volume below which users have their own, each a folder of its root."""
 MOUNTS_MAX = 16
