@@ -1,27 +1,27 @@
-// What is shown is in the address: the view, what it shows, and after a ? its filters and order. So links lead to it.
+// Reads and builds the URL fragment. It holds the view, its filters and the sort order, so every view can be linked to.
 
-/** The address of a view: link('queue/ended', { state: 'failed' }) -> "#/queue/ended?state=failed" */
+/** Return the URL of a view: link('queue/ended', { state: 'failed' }) -> "#/queue/ended?state=failed" */
 export function link(path, values = {}) {
   const query = new URLSearchParams(Object.entries(values).filter(([, value]) => value !== '' && value !== null && value !== undefined));
   return `#/${path}${query.size ? `?${query}` : ''}`;
 }
 
-/** The parts of the view's path, and its filters. */
+/** Return the path segments and the query parameters of the current view. */
 export function read() {
   const [path, query] = location.hash.replace(/^#\/?/, '').split(/\?(.*)/s);
   return { path: path.split('/').map(decoded), query: new URLSearchParams(query ?? '') };
 }
 
-/** A filter of the shown view. */
+/** Return a query parameter of the current view. */
 export const asked = (name, otherwise = '') => read().query.get(name) ?? otherwise;
 
-/** The address of the shown view with other filters; '' leaves one out. */
+/** Return the URL of the current view with changed parameters. An empty string removes a parameter. */
 export function here(changes) {
   const { path, query } = read();
   return link(path.map(encodeURIComponent).join('/'), { ...Object.fromEntries(query), ...changes });
 }
 
-/** Change filters where we are: no step back in the browser's history for each letter typed. */
+/** Change parameters in place, so that typing in a filter does not add a history entry for each letter. */
 export const change = (changes) => history.replaceState(null, '', here(changes));
 
 function decoded(part) {

@@ -1,12 +1,12 @@
-// What a task wrote for a terminal, as text with colours: the codes for colour and weight count, others are left out.
+// Renders terminal output. ANSI codes for colour and bold are applied, and other escape codes are removed.
 
 import { h } from './dom.js';
 
 const CODES = /\x1b(?:\[([0-9;?]*)([@-~])|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[@-Z\\^_])/g;
 
-/** Return texts, and spans where there is colour. */
+/** Return a list of plain strings and styled spans. */
 export function coloured(text) {
-  // A line written over and over (a progress bar) is its last version.
+  // If carriage returns overwrite a line, as in a progress bar, show only its last version.
   const clean = text.includes('\r') ? text.replace(/\r+\n/g, '\n').replace(/[^\n]*\r/g, '') : text;
   if (!clean.includes('\x1b')) return [clean];
   const parts = [];
@@ -33,7 +33,7 @@ function styled(before, codes) {
     else if (code === 1) style.bold = true;
     else if (code === 22) style.bold = false;
     else if (code === 39) style.colour = '';
-    else if (code === 38 || code === 48) break; // one of 256 or more colours follows: left as it is
+    else if (code === 38 || code === 48) break; // extended colours are not supported
     else if ((code >= 30 && code <= 37) || (code >= 90 && code <= 97)) style.colour = `colour-${code % 10}`;
   }
   return style;

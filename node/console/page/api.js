@@ -1,8 +1,8 @@
-// The node's HTTP API. The token travels in a header alone: it is in no address, and so in no history and no log.
+// The client for the node's HTTP API. The token is sent only in a header, so it never appears in a URL, history or log.
 
 const TIMEOUT_MS = 20_000;
 
-/** What the API refused, or why it was not reached (status 0). */
+/** An error response from the API. The status is 0 if no response arrived. */
 export class ApiError extends Error {
   constructor(status, detail) {
     super(detail);
@@ -15,19 +15,19 @@ export class Api {
     this.token = token;
   }
 
-  /** Return the JSON of an answer, and the nodes that gave none. */
+  /** Return the response's JSON, and the names of the nodes whose data is missing from it. */
   async get(path, { signal } = {}) {
     const answer = await this.ask('GET', path, { signal });
     const missing = (answer.headers.get('x-fofoca-missing') ?? '').split(',').filter(Boolean);
     return { data: await answer.json(), missing };
   }
 
-  /** Order something; return the JSON of the answer. */
+  /** Send a request that changes state, and return the response's JSON. */
   async order(method, path) {
     return (await this.ask(method, path)).json();
   }
 
-  /** Return an answer that is not an error; ApiError. */
+  /** Send a request and return the response. Throws ApiError unless the request succeeds. */
   async ask(method, path, { signal, timeoutMs = TIMEOUT_MS } = {}) {
     const signals = [AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])];
     const headers = this.token ? { authorization: `Bearer ${this.token}` } : {};

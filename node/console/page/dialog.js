@@ -1,8 +1,8 @@
-// One question at a time, asked before anything is changed.
+// The confirmation dialog that is shown before any change.
 
 import { h, render } from './dom.js';
 
-/** Ask; resolves to whether the answer was yes. Escape is a no. */
+/** Show the dialog, and resolve to true if the user confirms. Escape declines. */
 export function confirm(question, detail, yes) {
   const dialog = document.getElementById('dialog');
   render(
@@ -15,7 +15,7 @@ export function confirm(question, detail, yes) {
         h('button', { value: 'yes', class: 'grave' }, yes))),
   );
   dialog.showModal();
-  // Not by `close`: that event comes a frame later, when the next question may be open already.
+  // The `close` event is not used because it fires a frame later, when the next dialog may already be open.
   return new Promise((resolve) => {
     dialog.onsubmit = (event) => resolve(event.submitter.value === 'yes');
     dialog.oncancel = () => resolve(false);

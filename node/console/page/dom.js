@@ -1,11 +1,15 @@
-// Elements from data, and the page brought up to them piece by piece.
+// Builds DOM elements and updates the page incrementally.
 //
-// Everything that users or nodes wrote becomes a text node or an attribute, never markup. Events are found by their
-// `data-act` (main.js), so an element needs no handlers, and replacing what changed keeps focus, selection and scroll.
+// Data from users or nodes becomes a text node or an attribute, never markup. main.js dispatches events by the
+// `data-act` attribute, so elements need no handlers. Replacing only the changed elements preserves focus, selection
+// and scrolling.
 
 const SVG = 'http://www.w3.org/2000/svg';
 
-/** Make an element; 'svg:rect' makes one of SVG. Children: elements, texts, lists of them; null and false are left out. */
+/**
+ * Create an element. A name such as 'svg:rect' creates an SVG element. Children are elements, strings or nested arrays
+ * of them. Null, undefined and false are skipped.
+ */
 export function h(name, attributes = {}, ...children) {
   const element = name.startsWith('svg:')
     ? document.createElementNS(SVG, name.slice(4))
@@ -29,7 +33,7 @@ function nodes(children) {
     .map((child) => (child instanceof Node ? child : document.createTextNode(String(child))));
 }
 
-/** Give an element these children, keeping those it has that are alike. `data-key` tells siblings apart. */
+/** Replace an element's children, reusing existing children that match. `data-key` identifies siblings. */
 export function render(target, ...children) {
   matchChildren(target, nodes(children));
 }
@@ -66,6 +70,6 @@ function update(old, node) {
   }
   for (const { name } of [...old.attributes]) if (!node.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
-  // What a view fills by itself (a log) is its own.
+  // The view manages the content of an element marked `data-own`, such as the log.
   if (!old.hasAttribute('data-own')) matchChildren(old, [...node.childNodes]);
 }

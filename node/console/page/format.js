@@ -1,4 +1,4 @@
-// Numbers as people read them. Memory in binary units, CPU in cores, times in the browser's own zone.
+// Formats values for display: memory in binary units, CPU in cores, and times in the browser's time zone.
 
 const UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
 
@@ -12,7 +12,7 @@ export function bytes(count) {
   return `${trimmed(count, count < 10 && unit > 0 ? 1 : 0)} ${UNITS[unit]}`;
 }
 
-/** 1500 -> "1.5" (cores); of many the whole ones */
+/** 1500 -> "1.5" (cores). Values of 100 cores or more are rounded to an integer. */
 export const cores = (milli) => (milli < 100_000 ? trimmed(milli / 1000, milli % 1000 ? 2 : 0) : Math.round(milli / 1000).toLocaleString('en'));
 
 /** 0.256 -> "26 %" */
@@ -32,7 +32,7 @@ export function duration(seconds) {
   return parts.slice(first, first + 2).filter(([count]) => count).map(([count, unit]) => count + unit).join(' ');
 }
 
-/** A moment in unix seconds, in short; today's without the date. */
+/** Format a Unix timestamp in seconds. The date is omitted if it is today. */
 export function moment(unixS) {
   const at = new Date(unixS * 1000);
   const time = at.toLocaleTimeString([], { hour: '2-digit', minute: '2-digit', second: '2-digit' });

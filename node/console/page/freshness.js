@@ -1,11 +1,11 @@
-// Says in the head of the page how old what is shown is, and when the node has stopped answering.
+// Shows the time of the last update in the page header, and warns when the node stops responding.
 
 import { duration, moment } from './format.js';
 
 const LATE_MS = 7000;
 
 export class Freshness {
-  /** `element`: where it is shown; `late(text)` is told once when an answer does not come. */
+  /** `element` displays the status. `onLate(text)` is called once when a response is overdue. */
   constructor(element, late) {
     this.element = element;
     this.late = late;
@@ -13,7 +13,7 @@ export class Freshness {
     setInterval(() => this.show(), 1000);
   }
 
-  /** Another view: nothing of it has come yet. */
+  /** Reset the status for a new view, which has no data yet. */
   begin() {
     Object.assign(this, { atMs: 0, askedMs: 0, told: false });
     this.show();

@@ -1,9 +1,16 @@
-// The frame: who is logged in, which view is shown, and what a press on something does.
+// The application shell: login, routing and event dispatch.
 //
-// A view is made by a function of its context and arguments, and has: `title`, `load(signal)` (asks the API), `draw()`
-// (returns what is shown), `acts` (by the name in `data-act`), and perhaps `events` (which ones mean news to it, as
-// GET /v1/events takes it), `everyMs` without them, and `stop()`. The address has the
-// view, what it shows and its filters (address.js), nothing secret.
+// A view is a function that takes the context and the path arguments, and returns an object with these members:
+//   title         the page title
+//   load(signal)  fetches data from the API
+//   draw()        returns the elements to display
+//   acts          event handlers, by the name in `data-act`
+//   events        optional: the filter for GET /v1/events that selects the events that trigger a reload
+//   everyMs       optional: the polling interval when no event stream is connected
+//   same          optional: the scroll position is preserved between views with the same value
+//   stop()        optional: called when the view is closed
+//
+// The URL fragment holds the view and its filters (address.js), and no secrets.
 
 import { read } from './address.js';
 import { Api, ApiError } from './api.js';
@@ -23,7 +30,7 @@ import { queue } from './views/queue.js';
 import { usage } from './views/usage.js';
 
 const TOKEN = 'fofoca.token';
-const CALM_MS = 15_000; // between questions where events tell what is new
+const CALM_MS = 15_000; // the polling interval while the event stream is connected
 const VIEWS = { cluster, queue, images, usage };
 const NAMES = { cluster: 'Cluster', queue: 'Queue', images: 'Images', usage: 'Usage' };
 const main = document.getElementById('main');
@@ -39,7 +46,7 @@ let trouble = false;
 const fresh = new Freshness(document.getElementById('fresh'), (text) => { trouble = true; say(text, true); });
 const tabs = new Tabs(() => api.token, () => api.token && leave(''));
 
-/** Find out who we are to this node, then show what the address asks for. */
+/** Identify the user, then show the view that the URL selects. */
 async function start() {
   try {
     me = (await api.get('/v1/version')).data;
@@ -67,8 +74,8 @@ async function start() {
 }
 
 /**
- * Take the token from a link of `fofoca lab console`, and out of the address; return whether there was one. Only on
- * this machine: elsewhere a link could log somebody in as somebody else.
+ * Store the token from a `fofoca lab console` link, and remove it from the URL. Return true if there was a token. This
+ * works only on a loopback address, because elsewhere a crafted link could log a user in to another account.
  */
 function takeLogin() {
   const [name, token] = location.hash.split('=');
@@ -82,7 +89,7 @@ function forget() {
   sessionStorage.removeItem(TOKEN);
   api = new Api(null);
   me = null;
-  // Whoever logs in next in this tab sees nothing of what was there.
+  // The next user of this tab must not see the previous user's data.
   memory = new Map();
   render(main);
 }
@@ -95,12 +102,12 @@ const context = {
   redraw,
   confirm,
   reload: () => poll?.now(),
-  /** What a view keeps while others are shown: filters, and what it heard last. */
+  /** Return a view's cached state, which survives while other views are shown. */
   remember(name, first) {
     if (!memory.has(name)) memory.set(name, first);
     return memory.get(name);
   },
-  /** Try a token; it is kept, for this tab alone, once a node took it. */
+  /** Log in with a token. If the node accepts the token, it is stored for this tab only. */
   async logIn(token) {
     const tried = new Api(token);
     me = (await tried.get('/v1/version')).data;
@@ -108,7 +115,7 @@ const context = {
     sessionStorage.setItem(TOKEN, token);
     route();
   },
-  /** Ask first, then order, then tell. */
+  /** Request confirmation, send the request, and show the result. */
   async order(question, detail, yes, method, path) {
     if (!(await confirm(question, detail, yes))) return;
     try {

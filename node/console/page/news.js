@@ -1,16 +1,16 @@
-// Hears of events as they happen, so that a view is asked for anew when there is something new, and seldom otherwise.
+// Long-polls the event stream, so that a view reloads promptly after a change and can otherwise poll slowly.
 
 const WAIT_S = 30;
 const RETRY_MS = 10_000;
 const EVENTS_MAX = 1000;
 
 export class News {
-  /** `filter`: of what, as GET /v1/events takes it ("job=1001"); `tell()` is called when something happened. */
+  /** `filter` is a query for GET /v1/events, such as "job=1001". `onEvents()` is called when events arrive. */
   constructor(api, filter, tell) {
     this.api = api;
     this.filter = filter;
     this.tell = tell;
-    this.heard = false; // whether events come: if not, who listens has to ask by himself
+    this.heard = false; // while this is false, the caller must poll at its normal rate
     this.stopping = new AbortController();
     this.listen();
   }
@@ -26,7 +26,7 @@ export class News {
       try {
         await seen(signal);
         const query = new URLSearchParams(this.filter);
-        // The first answer only tells where the stream is now.
+        // The first request only fetches the current cursor.
         for (const [name, value] of Object.entries(after ? { after, wait_s: WAIT_S, limit: EVENTS_MAX } : { limit: 1 })) query.set(name, value);
         const answer = await this.api.ask('GET', `/v1/events?${query}`, { signal, timeoutMs: (WAIT_S + 20) * 1000 });
         const events = await answer.json();
@@ -43,7 +43,7 @@ export class News {
   }
 }
 
-/** Wait until somebody looks at the page. */
+/** Wait until the page is visible. */
 async function seen(signal) {
   while (document.hidden && !signal.aborted) {
     await new Promise((resolve) => document.addEventListener('visibilitychange', resolve, { once: true, signal }));

@@ -1,4 +1,4 @@
-// What several views say of nodes: their condition, how full they are, and names short enough to be told apart.
+// Node helpers that several views share: status, utilization, grouping and short names.
 
 import { bar } from './parts.js';
 
@@ -6,7 +6,7 @@ export const CONDITIONS = { lost: 'lost', unfit: 'unfit', cordoned: 'cordoned', 
 export const MARKS = { lost: '✕', unfit: '!', cordoned: '⊘' };
 const FULL = 0.95;
 
-/** One word for what matters most of a node. */
+/** Return the node's most important condition, as a key of CONDITIONS. */
 export function condition(node) {
   if (node.state !== 'alive') return 'lost';
   if (node.trouble) return 'unfit';
@@ -21,7 +21,7 @@ export function words(node) {
   return node.accepting || node.state !== 'alive' ? node.state : `${node.state}, cordoned`;
 }
 
-/** Return how much of the permitted is taken, 0 to 1 and above. */
+/** Return the committed or used fraction of the permitted amount. The result can exceed 1. */
 export function fullness(node, measure) {
   const share = (amounts, field, ratio) => amounts[field] / (node.allocatable[field] * node.permitted[ratio] || 1);
   const shares = {
@@ -33,7 +33,10 @@ export function fullness(node, measure) {
   return measure === 'fuller' ? Math.max(shares.memory, shares.cpu) : shares[measure];
 }
 
-/** Used and committed on a bar that is as long as the larger of allocatable and permitted; the mark is allocatable. */
+/**
+ * Draw the used and committed amounts as a bar. Its length is the larger of the allocatable and permitted amounts. With
+ * overcommit, a mark shows the allocatable amount.
+ */
 export function amountBar(node, field, ratio, shape) {
   const allocatable = node.allocatable[field];
   const whole = allocatable * Math.max(1, node.permitted[ratio]) || 1;
@@ -43,7 +46,7 @@ export function amountBar(node, field, ratio, shape) {
   return bar(said, node.used[field] / whole, node.committed[field] / whole, mark);
 }
 
-/** What names begin with alike, up to a separator: nothing is left out of n1 and n2, "gpu-" of gpu-a and gpu-b. */
+/** Return the names' common prefix, up to a separator: "gpu-" for gpu-a and gpu-b, but "" for n1 and n2. */
 export function commonStart(names) {
   if (names.length < 2) return '';
   let start = names[0];
@@ -51,7 +54,7 @@ export function commonStart(names) {
   return start.slice(0, start.search(/[^-._]*$/));
 }
 
-/** Nodes by a label's value, by what their names begin with, or all together; as [[group, nodes], ...]. */
+/** Group nodes by a label's value, by name prefix ('name') or not at all ('none'). Return [[group, nodes], ...]. */
 export function grouped(nodes, by) {
   const groups = new Map();
   for (const node of nodes) {
@@ -62,7 +65,7 @@ export function grouped(nodes, by) {
   return [...groups].sort(([a], [b]) => a.localeCompare(b, 'en', { numeric: true }));
 }
 
-/** Labels by which nodes fall into groups: neither all alike nor all different. */
+/** Return the labels that are useful for grouping: those with several values, but at most one value per two nodes. */
 export function groupings(nodes) {
   const values = new Map();
   for (const node of nodes) {

@@ -1,4 +1,4 @@
-// Pieces that several views show.
+// UI components that several views share.
 
 import { h } from './dom.js';
 import { bytes, cores, moment, plural } from './format.js';
@@ -12,7 +12,7 @@ export const badge = (text, state = text) => h('span', { class: `badge state-${s
 export const time = (unixS) =>
   unixS ? h('time', { datetime: new Date(unixS * 1000).toISOString() }, moment(unixS)) : '';
 
-/** A job's name, and below it in which image it runs what. Homes of the first release don't tell. */
+/** Show a job's name above its image and command. Home nodes of the first release report neither. */
 export function named(job) {
   const runs = whatRuns(job);
   return [job.name, runs && h('small', { class: 'runs', title: runs }, runs)];
@@ -20,15 +20,18 @@ export function named(job) {
 
 export const whatRuns = ({ asked = {} }) => [asked.image, asked.command?.join(' ')].filter(Boolean).join(': ');
 
-/** What one task of a job asks for. */
+/** Describe the resources that each task of a job requests. */
 export function asks({ asked = {} }) {
   const more = Object.entries(asked.extra ?? {}).map(([name, count]) => `${count} ${name}`);
   return asked.cpu_milli ? [`${cores(asked.cpu_milli)} CPU`, bytes(asked.memory_bytes ?? 0), ...more].join(', ') : '';
 }
 
 /**
- * A table in a box that scrolls sideways, or cards on a narrow screen; `columns`: names, those with a # in front are
- * numbers. `order` has `by` (see `sorted`), the `sort` in force and `here`, which makes the heads' links.
+ * Build a table that scrolls horizontally, and becomes a list of cards on a narrow screen.
+ *
+ * `columns` lists the column names. A leading # marks a numeric column. "key|label" displays a label that differs from
+ * the sort key in the URL. `order` has `by` (see `sorted`), the current `sort`, and `here`, which builds the header
+ * links.
  */
 export function table(caption, columns, rows, order = { by: {} }) {
   const number = columns.map((name) => name.startsWith('#'));
@@ -47,7 +50,7 @@ export function table(caption, columns, rows, order = { by: {} }) {
       h('tbody', {}, rows.map(({ key, cells }) => h('tr', { 'data-key': key }, cells.map(cell))))));
 }
 
-/** Items in the order that `sort` names: "CPU", or "-CPU" for the largest first. `by` has a function for each name. */
+/** Sort items by the key in `sort`: "CPU" ascends and "-CPU" descends. `by` maps each key to a function. */
 export function sorted(items, sort, by) {
   const name = sort.replace(/^-/, '');
   if (!Object.hasOwn(by, name)) return items;
@@ -56,7 +59,7 @@ export function sorted(items, sort, by) {
   return items.toSorted((a, b) => sign * compare(by[name](a), by[name](b)));
 }
 
-/** What happened, the newest first. */
+/** Show a table of events, newest first. */
 export function events(found) {
   if (!found.length) return h('p', { class: 'note' }, 'Nothing that is remembered.');
   return table(plural(found.length, 'event'), ['when', 'what', '#job', 'told'], found.toReversed().map((event) => ({ key: event.id, cells: [
@@ -64,13 +67,13 @@ export function events(found) {
   ] })));
 }
 
-/** Say which nodes did not answer, if any. */
+/** Show a warning if any nodes did not respond. */
 export function missing(names, what) {
   if (!names.length) return null;
   return h('p', { class: 'note bad' }, `No answer from ${names.join(', ')}: ${what}.`);
 }
 
-/** A field to narrow down what is shown; the key / leads to it. */
+/** Build the filter field. The / key focuses it. */
 export function filterField(value, label) {
   return h('label', {}, `${label} `,
     h('input', { id: 'filter', type: 'search', value, 'data-act': 'filter', 'data-on': 'input', autocomplete: 'off' }));
@@ -82,13 +85,13 @@ export function choice(label, act, options, chosen) {
       Object.entries(options).map(([value, text]) => h('option', { value, selected: value === chosen }, text))));
 }
 
-/** A button for what a bound leaves out. */
+/** Build a "Show more" button if the list is truncated. */
 export function more(shown, total, noun) {
   if (shown >= total) return null;
   return h('p', {}, h('button', { 'data-act': 'more' }, `Show more (${plural(total - shown, noun)} left)`));
 }
 
-/** A bar from 0 to 1: filled up to one share, outlined up to another, with a mark. Shares are of the bar's length. */
+/** Draw a bar with a filled part, an outlined part and an optional mark. Each is a fraction of the bar's length. */
 export function bar(label, filled, outlined, mark) {
   const length = (share) => String(Math.min(100, Math.max(0, share * 100)).toFixed(1));
   return h('svg:svg', { class: 'bar', viewBox: '0 0 100 8', preserveAspectRatio: 'none', role: 'img', 'aria-label': label },

@@ -1,11 +1,13 @@
-// Asks again and again: at an even pace while answers come (a slow one where events tell what is new), ever more slowly
-// while they don't, and not at all while nobody looks.
+// Polls at a fixed interval, backs off exponentially after failures, and pauses while the page is hidden.
 
 const SLOWEST_MS = 60_000;
 export const LEAST_MS = 3000;
 
 export class Poll {
-  /** `work(signal)` does it once; `failed(error, retryMs)` is told when it throws; `pace()`: ms between two questions. */
+  /**
+   * `work(signal)` polls once. `failed(error, retryMs)` is called if it throws. `pace()` returns the interval in
+   * milliseconds.
+   */
   constructor(work, failed, pace) {
     this.work = work;
     this.failed = failed;
@@ -18,14 +20,14 @@ export class Poll {
     document.addEventListener('visibilitychange', this.seen, { signal: this.stopping.signal });
   }
 
-  /** Something is new: ask soon, but not more often than without events. */
+  /** Schedule an early poll, at least MIN_INTERVAL_MS after the previous one. */
   soon() {
     if (this.busy || document.hidden || this.stopping.signal.aborted) return;
     clearTimeout(this.timer);
     this.timer = setTimeout(() => this.now(), Math.max(0, this.askedMs + LEAST_MS - Date.now()));
   }
 
-  /** Ask at once, also in the middle of a pause. */
+  /** Poll immediately. If a poll is in progress, poll again when it finishes. */
   async now() {
     clearTimeout(this.timer);
     this.again = this.busy;
@@ -40,13 +42,13 @@ export class Poll {
     } catch (error) {
       if (this.stopping.signal.aborted) return;
       this.failures += 1;
-      // Drawn anew each time, so that many pages don't come back to a node in step.
+      // Random jitter prevents many pages from retrying at the same time.
       waitMs = Math.min(SLOWEST_MS, LEAST_MS * 2 ** this.failures) * (0.75 + Math.random() / 2);
       this.failed(error, waitMs);
     } finally {
       this.busy = false;
     }
-    // Whoever asked meanwhile had changed what to ask for.
+    // A call to now() during the request means that the parameters changed, so poll again without delay.
     if (!document.hidden) this.timer = setTimeout(() => this.now(), this.again ? 0 : waitMs);
   }
 

@@ -1,11 +1,11 @@
-// What nodes have promised to tasks, and what is used and expected of that: of one node, and of all in one table.
+// The table of committed, used and peak resources, for one node or for all nodes.
 
 import { link } from './address.js';
 import { h } from './dom.js';
 import { bytes, cores, percent, plural } from './format.js';
 import { sorted, table } from './parts.js';
 
-/** Resources as [name, field of amounts, name of ratios, text of an amount]. */
+/** Each resource is [label, field in amounts, field in ratios, formatter]. */
 export const RESOURCES = [['CPU', 'cpu_milli', 'cpu', cores], ['memory', 'memory_bytes', 'memory', bytes]];
 export const COLUMNS = ['used', 'peak', 'committed', 'permitted', 'allocatable', 'waiting'];
 
@@ -19,7 +19,9 @@ const BY = {
   waiting: ([node, [, , ratio]]) => node.pressure?.[ratio] ?? 0,
 };
 
-/** The columns' texts. Nodes of the first release know no peak, and kernels may not tell what was waited for. */
+/**
+ * Return the cell texts for COLUMNS. Nodes of the first release report no peak, and some kernels report no pressure.
+ */
 export function cells(node, [, field, ratio, shape]) {
   const permitted = node.permitted[ratio];
   const how = node.learns?.includes(ratio) ? ' learnt' : permitted === 1 ? '' : ` ×${Number(permitted.toFixed(2))}`;
@@ -30,7 +32,10 @@ export function cells(node, [, field, ratio, shape]) {
   ];
 }
 
-/** A line for each node and resource, below those of all living nodes together; sorted by shares of what there is. */
+/**
+ * Build a table with the totals of all live nodes, followed by one row per node and resource. Amounts are sorted as
+ * fractions of the allocatable amount.
+ */
 export function promises(nodes, shown, sort, here) {
   const row = (name, of, resource) => ({ key: `${resource[0]} of ${of.name}`, cells: [name, resource[0], ...cells(of, resource)] });
   const all = together(nodes.filter((node) => node.state === 'alive'));
@@ -41,7 +46,7 @@ export function promises(nodes, shown, sort, here) {
   ], { by: BY, sort, here });
 }
 
-/** Nodes as if they were one: the sums, and the most that is waited for on any. */
+/** Combine nodes into one summary. Amounts are added, and the pressure is the maximum of any node. */
 function together(nodes) {
   const sum = (amount) => Object.fromEntries(RESOURCES.map(([, field, ratio]) => [field, nodes.reduce((total, node) => total + amount(node, field, ratio), 0)]));
   const [allocatable, used, committed] = ['allocatable', 'used', 'committed'].map((part) => sum((node, field) => node[part][field]));

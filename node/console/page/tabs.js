@@ -1,11 +1,11 @@
-// The console's tabs of one browser: a link opened in a new one needs no other login, and who logs out does so in all.
+// Shares the login between a browser's console tabs. A new tab needs no login, and logging out affects all tabs.
 
 const WAIT_MS = 300;
 
 export class Tabs {
-  /** `token()`: this tab's, if it has one; `loggedOut()` is called when another tab was. */
+  /** `token()` returns this tab's token, if any. `loggedOut()` is called when another tab logs out. */
   constructor(token, loggedOut) {
-    // Only pages that this very node served hear it.
+    // Only pages from the same origin receive messages on this channel.
     this.channel = new BroadcastChannel('fofoca');
     this.channel.addEventListener('message', ({ data }) => {
       if (data.ask && token()) this.channel.postMessage({ token: token() });
@@ -13,7 +13,7 @@ export class Tabs {
     });
   }
 
-  /** Return the token that another tab has, null if none does. */
+  /** Return another tab's token, or null if no tab has one. */
   borrow() {
     return new Promise((resolve) => {
       const done = (token) => {

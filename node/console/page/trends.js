@@ -1,4 +1,4 @@
-// How it was: small graphs of the last hours, day or week. What one shows is said in words above it, too.
+// Small history graphs for the last three hours, day or week. Each caption repeats the values as text.
 
 import { asked } from './address.js';
 import { h } from './dom.js';
@@ -12,7 +12,7 @@ const STEPS_MIN = 20;
 const STEPS = { hours: 180, day: 96, week: 168 };
 const counted = (value) => Math.round(value).toLocaleString('en');
 
-// What a graph has: areas and a line, each with its colour, its word and its value at a step, the largest first.
+// A graph consists of areas and an optional line, largest first. Each has a colour, a label and a value function.
 const amounts = (field, shape) => ({
   shape,
   parts: [
@@ -35,7 +35,7 @@ const GRAPHS = {
 
 const span = () => (Object.hasOwn(SPANS, asked('span')) ? asked('span') : 'hours');
 
-/** Ask a node, or any for the whole cluster, how it was; `past` keeps the answer. */
+/** Fetch the history of a node, or of the cluster if `node` is empty, and cache it in `past`. */
 export async function recall(api, past, node, signal) {
   if (past.span === span() && Date.now() - past.atMs < ASKED_EVERY_MS) return;
   const query = new URLSearchParams({ span: span(), ...(node && { node }) });
@@ -44,13 +44,13 @@ export async function recall(api, past, node, signal) {
     Object.assign(past, { trend: data, why: '' });
   } catch (error) {
     if (signal.aborted || error.status === 401) throw error;
-    // A node of an older release remembers nothing.
+    // Nodes of older releases record no history and respond with 404.
     Object.assign(past, { trend: null, why: error.status === 404 ? '' : error.message });
   }
   Object.assign(past, { span: span(), atMs: Date.now() });
 }
 
-/** The graphs of these names; nothing before the first answer. */
+/** Draw the named graphs. Return null until data has arrived. */
 export function trends(past, names) {
   if (past.why) return h('p', { class: 'note bad' }, `How it was is not known: ${past.why}.`);
   if (!past.trend?.steps.length) return null;
@@ -78,7 +78,7 @@ function graph(name, { shape, parts, summed }, { steps, step_s: stepS }) {
     h('small', { 'aria-hidden': 'true' }, h('span', {}, `${duration(count * stepS)} ago`), h('span', {}, 'now')));
 }
 
-/** A stair of the steps, down to the ground where `closed`; it breaks where there was nobody to look. */
+/** Return the SVG path of a step graph, filled to the baseline if `closed`. Missing samples leave gaps. */
 function path(placed, height, closed) {
   return placed.map((step, index) => {
     const y = height(step).toFixed(1);

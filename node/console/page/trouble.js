@@ -1,4 +1,4 @@
-// Is anything wrong? What is lost, failing, restarting, waiting or full, each with a link to what it is about.
+// The health summary. It lists unreachable nodes, failed jobs and other problems, each with a link to the details.
 
 import { link } from './address.js';
 import { h } from './dom.js';
@@ -14,7 +14,7 @@ const ASKED_EVERY_MS = 10_000;
 const some = (names) => names.slice(0, NAMED_MAX).join(', ') + (names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} more` : '');
 const atLeast = (jobs) => (jobs.length < JOBS_MAX ? String(jobs.length) : `${JOBS_MAX}+`);
 
-/** What the API tells of jobs, services and schedules, asked more seldom than the nodes are: `heard` keeps it. */
+/** Fetch jobs, services and schedules into `health`. They are polled less often than the nodes. */
 export async function listen(api, heard, signal) {
   if (Date.now() - (heard.atMs ?? 0) < ASKED_EVERY_MS) return;
   const nowS = Math.floor(Date.now() / 1000);
@@ -38,7 +38,9 @@ export async function listen(api, heard, signal) {
   heard.atMs = Date.now();
 }
 
-/** Return what there is to say, the worst first: `grave` is trouble, `odd` somebody's wish or a matter of time. */
+/**
+ * Return the findings, most severe first. A 'critical' finding is a problem. A 'warning' is intentional or temporary.
+ */
 function findings(nodes, { failed = [], waiting = [], restarts = [], services = [], schedules = [], cluster = {} }) {
   const found = [];
   const add = (kind, count, title, detail, href) => { if (count !== 0) found.push({ kind, count, title, detail, href }); };

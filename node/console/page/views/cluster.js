@@ -1,4 +1,4 @@
-// The first screen: is anything wrong, and all nodes, by rack, the darker the fuller; or as a table.
+// The cluster overview: the health summary, and all nodes as a heat map or a table.
 
 import { asked, change, here, link } from '../address.js';
 import { h } from '../dom.js';

@@ -1,4 +1,4 @@
-// The cluster's images, and which nodes have them.
+// The image list, with the nodes that store each image.
 
 import { h } from '../dom.js';
 import { bytes, plural } from '../format.js';

@@ -1,4 +1,4 @@
-// One job: why it waits or failed, what it wrote, what it was asked to be, its tasks, and what to do with it.
+// The job page: the reason for waiting or failing, the output, the definition, the tasks and the actions.
 
 import { asked, change, link } from '../address.js';
 import { h } from '../dom.js';
@@ -23,7 +23,7 @@ export function job(context, id) {
   const path = `/v1/jobs/${encodeURIComponent(id)}`;
   const first = () => Math.max(0, Math.trunc(Number(asked('first'))) || 0);
 
-  /** How many tasks are in these states; in a large array those that failed are shown before all others. */
+  /** Count the tasks in the given states. A large array with failures shows only its failed tasks by default. */
   const count = (states) => Object.entries(data.counts).reduce((sum, [state, number]) => sum + (states === 'all' || states.split(',').includes(state) ? number : 0), 0);
   const usual = () => (count('all') > TASKS_STEP && count(BAD) ? BAD : 'all');
   const only = () => (Object.hasOwn(ONLY, asked('only')) ? asked('only') : data ? usual() : 'all');
@@ -45,7 +45,7 @@ export function job(context, id) {
     ];
   }
 
-  /** What went wrong last, if anything did: what people come to look for. */
+  /** Show the most recent failure, if any. It comes first because users usually open the page to see it. */
   function failed() {
     const failure = data.last_failure;
     if (!failure) return null;
@@ -140,7 +140,7 @@ export function job(context, id) {
     if (index === undefined) return undefined;
     read = data.tasks.find((task) => task.index === index) ?? (await context.api.get(`${path}?tasks=${index}`, { signal })
       .then((answer) => answer.data.tasks[0], () => null));
-    // What failed is what is read first, unless the task runs again.
+    // Start with the output of the failed attempt, unless the task is running again.
     tail.start(index, failure?.task === index && read?.state !== 'running' ? failure.attempt : 0);
     return undefined;
   }

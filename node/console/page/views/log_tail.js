@@ -1,4 +1,4 @@
-// What a task writes, as it comes: a long poll after another, the newest part kept; searched, and saved whole.
+// Follows a task's output by long polling. The page keeps the most recent part, and can download the whole output.
 
 import { coloured } from '../ansi.js';
 import { render } from '../dom.js';
@@ -10,7 +10,7 @@ const RETRY_MS = 3000;
 const SAVED_PIECE_BYTES = 4 * 1024 * 1024;
 const SAVED_PIECES_MAX = 128;
 
-/** A line in place of each part of the output that is not to be had any more. */
+/** Return a placeholder line for each part of the output that is no longer available. */
 function missing(gaps) {
   return JSON.parse(gaps ?? '[]').map((gap) => {
     const what = gap.end === null ? 'the rest' : `${(gap.end - gap.start).toLocaleString('en')} bytes`;
@@ -32,7 +32,7 @@ export class LogTail {
     this.reading = null;
   }
 
-  /** Begin with this task, unless one is shown already; `attempt` 0: the newest that wrote anything. */
+  /** Start reading this task, unless a task is already shown. Attempt 0 selects the latest attempt with output. */
   start(task, attempt) {
     if (this.task !== null) return;
     Object.assign(this, { task, attempt });
@@ -66,7 +66,7 @@ export class LogTail {
         text += missing(answer.headers.get('x-gaps'));
         text = (text + decoder.decode(data, { stream: true })).slice(-KEPT_CHARACTERS);
         if (data.byteLength || ended) this.show(text, ended ? 'ended' : 'following');
-        // Read up to here, and nothing asks to be told of more.
+        // All available output has been read, and following is off.
         if (!this.follow && !data.byteLength) break;
       } catch (error) {
         if (reading.signal.aborted) return;
@@ -82,7 +82,7 @@ export class LogTail {
     return this.context.api.ask('GET', `${this.path}?${query}`, { signal, timeoutMs: (WAIT_S + 20) * 1000 });
   }
 
-  /** Save the shown attempt's output as a file: all of it, not only what the page keeps. */
+  /** Download the selected attempt's output from the beginning, including the part that the page has discarded. */
   async save(name) {
     const pieces = [];
     let at = { offset: '0', ...(this.attempt && { attempt: this.attempt }) };
@@ -110,7 +110,7 @@ export class LogTail {
     this.paint();
   }
 
-  /** Bring the page up to what was read; the view calls this when it has drawn itself. */
+  /** Render the output that has been read. The view calls this after each redraw. */
   paint() {
     const log = document.getElementById('log');
     if (!log) return;

@@ -1,4 +1,4 @@
-// Who are you? A token, as `fofoca token create` prints it.
+// The login form. It accepts a token from `fofoca token create`.
 
 import { h } from '../dom.js';
 

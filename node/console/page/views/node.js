@@ -1,4 +1,4 @@
-// One node: its condition, what it has promised and uses, what runs there and whose, and what happened to it.
+// The node page: status, resources, running tasks and recent events.
 
 import { change, link } from '../address.js';
 import { h } from '../dom.js';

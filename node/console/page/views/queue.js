@@ -1,4 +1,4 @@
-// The queue: who waits, in which order and why; what runs; what has ended. Its filters are in the address.
+// The job list: waiting jobs in scheduling order, running jobs and finished jobs. The filters are stored in the URL.
 
 import { asked, change, here, link } from '../address.js';
 import { h } from '../dom.js';
@@ -9,7 +9,7 @@ import { recall, trends } from '../trends.js';
 const PAGE = 200;
 const JOBS_MAX = 20_000;
 const REASONS_AT_ONCE = 4;
-const REASONS_MAX = 25; // explained for the first so many that wait
+const REASONS_MAX = 25; // only this many waiting jobs get a detailed explanation
 const REASON_KEPT_MS = 15_000;
 const TABS = { waiting: 'Waiting', running: 'Running', ended: 'Ended', all: 'All' };
 const STATES = { waiting: 'pending,running', running: 'running', ended: 'succeeded,failed,cancelled,lost', all: '' };
@@ -28,7 +28,7 @@ export function queue(context, tab = 'waiting') {
     ended: (job) => job.ended_unix_s ?? 0,
   };
 
-  /** The question to the API: what it can filter by itself, so that of 10,000 jobs a page comes, not all. */
+  /** Build the API request. The server filters and limits the list, so a long queue is not transferred in full. */
   function path() {
     const query = new URLSearchParams({ order: 'newest', limit });
     const states = (current === 'ended' && asked('state')) || STATES[current];
@@ -43,7 +43,7 @@ export function queue(context, tab = 'waiting') {
     const text = (job) => `${job.id} ${job.name} ${job.owner} ${job.home} ${job.state} ${whatRuns(job)}`.toLowerCase();
     const jobs = kept.jobs.filter((job) => text(job).includes(word));
     if (current !== 'waiting') return sorted(jobs, asked('sort'), BY);
-    // Jobs of the queue in its order, then those that are not in it (held, depending on others).
+    // Queued jobs come first, in scheduling order. Held jobs and jobs that wait for dependencies follow.
     const places = new Map(kept.line.map((row, index) => [row.job, index]));
     const placeOf = (job) => places.get(job.id) ?? kept.line.length;
     const line = jobs.filter((job) => job.tasks.pending > 0 && ['', job.waits_for].includes(asked('why')))
@@ -118,7 +118,7 @@ export function queue(context, tab = 'waiting') {
     async load(signal) {
       const [all, order] = await Promise.all([
         context.api.get(path(), { signal }),
-        // Without a leader in reach there is no order, but still jobs.
+        // If the queue leader is unreachable, the jobs are still listed, but without their positions.
         current === 'waiting' && context.api.get('/v1/queue', { signal }).catch((error) => ({ data: { jobs: [], leader: `nobody in reach (${error.message})` } })),
       ]);
       Object.assign(kept, { jobs: all.data, away: all.missing, whole: all.data.length < limit });

@@ -1,4 +1,4 @@
-// Who used what: by day, account and user, or by job.
+// The usage report, grouped by day, account and user, or by job.
 
 import { h } from '../dom.js';
 import { duration, plural } from '../format.js';
