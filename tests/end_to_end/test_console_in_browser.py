@@ -83,7 +83,7 @@ def test_the_console_shows_the_cluster_and_steers_jobs(agents: Agents) -> None:
         picture(browser, "queue")
         browser.press("/")
         browser.type("no such job")
-        browser.until_text("None.")
+        browser.until_text("No matching jobs.")
 
         browser.run(f"location.hash = '#/jobs/{runs}'")
         browser.until_text("a line of output", "#log")
@@ -188,12 +188,12 @@ def test_what_users_wrote_stays_text_and_foreign_script_does_not_run(agents: Age
 def test_the_first_screen_of_200_nodes_says_what_is_wrong_and_leads_there() -> None:
     with PreparedCluster(200) as cluster, Browser(width=1440) as browser:
         browser.open(cluster.url)
-        browser.until_text("6 things are wrong")
+        browser.until_text("6 problems found")
         findings = browser.run("Object.fromEntries([...document.querySelectorAll('.finding')].map("
                             "each => [each.dataset.key, each.querySelector('b').innerText]))")  # fmt: skip
         assert findings == {
-            "nodes lost": "3", "node unfit": "1", "service not well": "1", "schedule not well": "1", "jobs failed": "2",
-            "job restarting": "1",
+            "nodes unreachable": "3", "node unhealthy": "1", "unhealthy service": "1", "unhealthy schedule": "1",
+            "jobs failed": "2", "job restarting": "1",
             "nodes cordoned": "3", "jobs waiting": "4", "nodes full": "35",
         }  # fmt: skip
         colours = "[...document.querySelectorAll('.tile.is-{}')].map(each => getComputedStyle(each).backgroundColor)"
@@ -203,7 +203,7 @@ def test_the_first_screen_of_200_nodes_says_what_is_wrong_and_leads_there() -> N
         cut = browser.run("[...document.querySelectorAll('.tile b')].filter(b => b.scrollWidth > b.clientWidth).length")
         shown = browser.run("[...document.querySelectorAll('.tile b')].map(each => each.innerText)")
         assert (cut, len(set(shown))) == (0, 200), "names that can't be told apart"
-        browser.click(".finding[data-key='nodes lost']")
+        browser.click(".finding[data-key='nodes unreachable']")
         browser.until("document.querySelectorAll('.tile').length === 3")
         browser.run("location.hash = '#/cluster?as=table&sort=-CPU'")
         browser.until("!!document.querySelector('th[aria-sort=descending]')")
@@ -226,14 +226,14 @@ def test_what_is_promised_and_used_is_shown_of_all_nodes_and_of_each() -> None:
         alive = [node for node in cluster.answers.nodes if node["state"] == "alive"]
         has = sum(node["allocatable"]["cpu_milli"] for node in alive) // 1000
         most = max(node["pressure"]["cpu"] for node in alive)
-        assert (name, of, permitted, allocatable) == ("all alive", "CPU", f"{has * 3 // 2} learnt", f"{has}")
+        assert (name, of, permitted, allocatable) == ("all live nodes", "CPU", f"{has * 3 // 2} (learned)", f"{has}")
         assert waiting == f"{most:.0%}".replace("%", " %")
         highest = max(cluster.answers.nodes, key=lambda node: node["peak"]["cpu_milli"])
         assert browser.run(cells.format(2))[0] == highest["name"]
         browser.click("tbody a")
-        browser.until_text("learnt", "table.amounts")
+        browser.until_text("learned", "table.amounts")
         heads = browser.run("[...document.querySelectorAll('.amounts th[scope=col]')].map(each => each.innerText)")
-        assert heads == ["used", "peak", "committed", "permitted", "allocatable", "waiting", "capacity"]
+        assert heads == ["used", "peak", "committed", "permitted", "allocatable", "pressure", "capacity"]
         assert browser.complaints == []
 
 
@@ -247,7 +247,7 @@ def test_a_failed_array_shows_first_what_failed_and_what_it_wrote() -> None:
         order = browser.run(
             "[...document.querySelectorAll('main section')].map(each => each.getAttribute('aria-label'))"
         )
-        assert order == ["Last failure", "What it wrote", "Definition", "Its tasks"]
+        assert order == ["Last failure", "Task output", "Definition", "Tasks"]
         assert browser.run("document.getElementById('log').getBoundingClientRect().top < innerHeight / 2")
         browser.run("(f => { f.value = 'all'; f.dispatchEvent(new Event('change', {bubbles: true})) })"
                     "(document.querySelector('[data-act=only]'))")  # fmt: skip
@@ -266,8 +266,8 @@ def test_a_node_that_hangs_is_said_and_so_is_how_old_the_page_is() -> None:
         browser.open(cluster.url)
         browser.until_text("as of ", "#fresh")
         cluster.answers.silent.set()
-        browser.until_text("no answer for ", "#fresh")
-        browser.until_text("The node does not answer. What is shown is of ", "#status")
+        browser.until_text("no response for ", "#fresh")
+        browser.until_text("The node is not responding. The data was last updated at ", "#status")
         cluster.answers.silent.clear()
         browser.until_text("as of ", "#fresh")
         browser.until("document.getElementById('status').innerText === ''")

@@ -17,38 +17,38 @@ export class Api {
 
   /** Return the response's JSON, and the names of the nodes whose data is missing from it. */
   async get(path, { signal } = {}) {
-    const answer = await this.ask('GET', path, { signal });
-    const missing = (answer.headers.get('x-fofoca-missing') ?? '').split(',').filter(Boolean);
-    return { data: await answer.json(), missing };
+    const response = await this.request('GET', path, { signal });
+    const missing = (response.headers.get('x-fofoca-missing') ?? '').split(',').filter(Boolean);
+    return { data: await response.json(), missing };
   }
 
   /** Send a request that changes state, and return the response's JSON. */
-  async order(method, path) {
-    return (await this.ask(method, path)).json();
+  async send(method, path) {
+    return (await this.request(method, path)).json();
   }
 
   /** Send a request and return the response. Throws ApiError unless the request succeeds. */
-  async ask(method, path, { signal, timeoutMs = TIMEOUT_MS } = {}) {
+  async request(method, path, { signal, timeoutMs = TIMEOUT_MS } = {}) {
     const signals = [AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])];
     const headers = this.token ? { authorization: `Bearer ${this.token}` } : {};
-    let answer;
+    let response;
     try {
-      answer = await fetch(path, {
+      response = await fetch(path, {
         method, headers, signal: AbortSignal.any(signals), cache: 'no-store', credentials: 'omit', redirect: 'error',
       });
     } catch (error) {
       if (signal?.aborted) throw error;
-      throw new ApiError(0, error.name === 'TimeoutError' ? 'the node did not answer in time' : 'the node is not reached');
+      throw new ApiError(0, error.name === 'TimeoutError' ? 'The request to the node timed out' : 'The node is unreachable');
     }
-    if (!answer.ok) throw new ApiError(answer.status, await detailOf(answer));
-    return answer;
+    if (!response.ok) throw new ApiError(response.status, await detailOf(response));
+    return response;
   }
 }
 
-async function detailOf(answer) {
+async function detailOf(response) {
   try {
-    return (await answer.json()).detail;
+    return (await response.json()).detail;
   } catch {
-    return `the node answered with status ${answer.status}`;
+    return `The node responded with status ${response.status}`;
   }
 }

@@ -12,7 +12,7 @@ export function confirm(question, detail, yes) {
       h('p', {}, detail),
       h('p', { class: 'buttons' },
         h('button', { value: '', autofocus: true }, 'No'),
-        h('button', { value: 'yes', class: 'grave' }, yes))),
+        h('button', { value: 'yes', class: 'critical' }, yes))),
   );
   dialog.showModal();
   // The `close` event is not used because it fires a frame later, when the next dialog may already be open.

@@ -21,8 +21,8 @@ export function h(name, attributes = {}, ...children) {
 
 function setAttribute(element, key, value) {
   if (value === null || value === undefined || value === false) return;
-  if (/^(on|style$|src)/i.test(key)) throw new Error(`attribute ${key} is not for data`);
-  if (key === 'href' && !String(value).startsWith('#/')) throw new Error('links lead to views of the console only');
+  if (/^(on|style$|src)/i.test(key)) throw new Error(`attribute ${key} is not allowed`);
+  if (key === 'href' && !String(value).startsWith('#/')) throw new Error('links must point to a view of the console');
   element.setAttribute(key, value === true ? '' : String(value));
 }
 
@@ -41,27 +41,27 @@ export function render(target, ...children) {
 function matchChildren(target, fresh) {
   const keyed = new Map();
   for (const child of target.childNodes) if (keyOf(child)) keyed.set(keyOf(child), child);
-  let place = target.firstChild;
+  let cursor = target.firstChild;
   for (const node of fresh) {
-    const old = keyOf(node) ? keyed.get(keyOf(node)) : place;
-    if (old && alike(old, node)) {
-      if (old === place) place = place.nextSibling;
-      else target.insertBefore(old, place);
+    const old = keyOf(node) ? keyed.get(keyOf(node)) : cursor;
+    if (old && matches(old, node)) {
+      if (old === cursor) cursor = cursor.nextSibling;
+      else target.insertBefore(old, cursor);
       update(old, node);
     } else {
-      target.insertBefore(node, place);
+      target.insertBefore(node, cursor);
     }
   }
-  while (place) {
-    const next = place.nextSibling;
-    place.remove();
-    place = next;
+  while (cursor) {
+    const next = cursor.nextSibling;
+    cursor.remove();
+    cursor = next;
   }
 }
 
 const keyOf = (node) => node.dataset?.key ?? '';
 
-const alike = (old, node) => old.nodeName === node.nodeName && keyOf(old) === keyOf(node);
+const matches = (old, node) => old.nodeName === node.nodeName && keyOf(old) === keyOf(node);
 
 function update(old, node) {
   if (old.nodeType === Node.TEXT_NODE) {

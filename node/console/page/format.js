@@ -33,7 +33,7 @@ export function duration(seconds) {
 }
 
 /** Format a Unix timestamp in seconds. The date is omitted if it is today. */
-export function moment(unixS) {
+export function timestamp(unixS) {
   const at = new Date(unixS * 1000);
   const time = at.toLocaleTimeString([], { hour: '2-digit', minute: '2-digit', second: '2-digit' });
   return at.toDateString() === new Date().toDateString() ? time : `${at.toLocaleDateString()} ${time}`;

@@ -1,40 +1,40 @@
 // Shows the time of the last update in the page header, and warns when the node stops responding.
 
-import { duration, moment } from './format.js';
+import { duration, timestamp } from './format.js';
 
 const LATE_MS = 7000;
 
 export class Freshness {
   /** `element` displays the status. `onLate(text)` is called once when a response is overdue. */
-  constructor(element, late) {
+  constructor(element, onLate) {
     this.element = element;
-    this.late = late;
+    this.onLate = onLate;
     this.begin();
     setInterval(() => this.show(), 1000);
   }
 
   /** Reset the status for a new view, which has no data yet. */
   begin() {
-    Object.assign(this, { atMs: 0, askedMs: 0, told: false });
+    Object.assign(this, { atMs: 0, requestedMs: 0, warned: false });
     this.show();
   }
 
-  asked() {
-    this.askedMs ||= Date.now();
+  onRequest() {
+    this.requestedMs ||= Date.now();
   }
 
-  answered() {
-    Object.assign(this, { atMs: Date.now(), askedMs: 0, told: false });
+  onResponse() {
+    Object.assign(this, { atMs: Date.now(), requestedMs: 0, warned: false });
     this.show();
   }
 
   show() {
-    const silentMs = this.askedMs ? Date.now() - this.askedMs : 0;
+    const silentMs = this.requestedMs ? Date.now() - this.requestedMs : 0;
     const late = silentMs > LATE_MS && !document.hidden;
-    const at = this.atMs ? moment(this.atMs / 1000) : '';
-    this.element.textContent = late ? `no answer for ${duration(Math.floor(silentMs / 1000))}` : at && `as of ${at}`;
+    const at = this.atMs ? timestamp(this.atMs / 1000) : '';
+    this.element.textContent = late ? `no response for ${duration(Math.floor(silentMs / 1000))}` : at && `as of ${at}`;
     this.element.className = late ? 'bad' : '';
-    if (late && !this.told) this.late(`The node does not answer.${at && ` What is shown is of ${at}.`}`);
-    this.told ||= late;
+    if (late && !this.warned) this.onLate(`The node is not responding.${at && ` The data was last updated at ${at}.`}`);
+    this.warned ||= late;
   }
 }

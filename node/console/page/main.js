@@ -10,16 +10,16 @@
 //   same          optional: the scroll position is preserved between views with the same value
 //   stop()        optional: called when the view is closed
 //
-// The URL fragment holds the view and its filters (address.js), and no secrets.
+// The URL fragment holds the view and its filters (url.js), and no secrets.
 
-import { read } from './address.js';
+import { read } from './url.js';
 import { Api, ApiError } from './api.js';
 import { confirm } from './dialog.js';
 import { h, render } from './dom.js';
 import { duration } from './format.js';
 import { Freshness } from './freshness.js';
-import { News } from './news.js';
-import { LEAST_MS, Poll } from './poll.js';
+import { EventStream } from './event_stream.js';
+import { MIN_INTERVAL_MS, Poll } from './poll.js';
 import { Tabs } from './tabs.js';
 import { cluster } from './views/cluster.js';
 import { images } from './views/images.js';
@@ -30,21 +30,21 @@ import { queue } from './views/queue.js';
 import { usage } from './views/usage.js';
 
 const TOKEN = 'fofoca.token';
-const CALM_MS = 15_000; // the polling interval while the event stream is connected
+const IDLE_INTERVAL_MS = 15_000; // the polling interval while the event stream is connected
 const VIEWS = { cluster, queue, images, usage };
 const NAMES = { cluster: 'Cluster', queue: 'Queue', images: 'Images', usage: 'Usage' };
 const main = document.getElementById('main');
 
-takeLogin();
+takeLoginToken();
 let api = new Api(sessionStorage.getItem(TOKEN));
 let me = null;
 let view = null;
 let poll = null;
-let news = null;
-let memory = new Map();
-let trouble = false;
-const fresh = new Freshness(document.getElementById('fresh'), (text) => { trouble = true; say(text, true); });
-const tabs = new Tabs(() => api.token, () => api.token && leave(''));
+let eventStream = null;
+let cache = new Map();
+let errorShown = false;
+const fresh = new Freshness(document.getElementById('fresh'), (text) => { errorShown = true; showStatus(text, true); });
+const tabs = new Tabs(() => api.token, () => api.token && showLogin(''));
 
 /** Identify the user, then show the view that the URL selects. */
 async function start() {
@@ -61,15 +61,15 @@ async function start() {
         return;
       }
       const refused = api.token ? error.message : '';
-      forget();
+      clearSession();
       show(login(context, refused));
     } else {
-      say(`${error.message}; trying again`, true);
+      showStatus(`${error.message}. Retrying.`, true);
       setTimeout(start, 3000);
     }
     return;
   }
-  say('');
+  showStatus('');
   route();
 }
 
@@ -77,7 +77,7 @@ async function start() {
  * Store the token from a `fofoca lab console` link, and remove it from the URL. Return true if there was a token. This
  * works only on a loopback address, because elsewhere a crafted link could log a user in to another account.
  */
-function takeLogin() {
+function takeLoginToken() {
   const [name, token] = location.hash.split('=');
   if (name !== '#login' || !token || !location.hostname.startsWith('127.')) return false;
   sessionStorage.setItem(TOKEN, token);
@@ -85,12 +85,12 @@ function takeLogin() {
   return true;
 }
 
-function forget() {
+function clearSession() {
   sessionStorage.removeItem(TOKEN);
   api = new Api(null);
   me = null;
   // The next user of this tab must not see the previous user's data.
-  memory = new Map();
+  cache = new Map();
   render(main);
 }
 
@@ -98,14 +98,14 @@ const context = {
   get api() { return api; },
   get me() { return me; },
   get operator() { return ['operator', 'admin'].includes(me?.role); },
-  say,
+  showStatus,
   redraw,
   confirm,
   reload: () => poll?.now(),
   /** Return a view's cached state, which survives while other views are shown. */
-  remember(name, first) {
-    if (!memory.has(name)) memory.set(name, first);
-    return memory.get(name);
+  cached(name, first) {
+    if (!cache.has(name)) cache.set(name, first);
+    return cache.get(name);
   },
   /** Log in with a token. If the node accepts the token, it is stored for this tab only. */
   async logIn(token) {
@@ -116,13 +116,13 @@ const context = {
     route();
   },
   /** Request confirmation, send the request, and show the result. */
-  async order(question, detail, yes, method, path) {
+  async confirmAndSend(question, detail, yes, method, path) {
     if (!(await confirm(question, detail, yes))) return;
     try {
-      await api.order(method, path);
-      say(`${yes}: ordered.`);
+      await api.send(method, path);
+      showStatus(`${yes}: request accepted.`);
     } catch (error) {
-      say(error.message, true);
+      showStatus(error.message, true);
     }
     poll?.now();
   },
@@ -139,8 +139,8 @@ function route() {
 
 function show(next, name = '') {
   poll?.stop();
-  news?.stop();
-  poll = news = null;
+  eventStream?.stop();
+  poll = eventStream = null;
   view?.stop?.();
   const again = view?.same !== undefined && view.same === next.same;
   view = next;
@@ -150,16 +150,16 @@ function show(next, name = '') {
   redraw();
   fresh.begin();
   if (next.load) {
-    const pace = () => (news?.heard ? CALM_MS : next.everyMs ?? LEAST_MS);
+    const pace = () => (eventStream?.connected ? IDLE_INTERVAL_MS : next.everyMs ?? MIN_INTERVAL_MS);
     poll = new Poll(async (signal) => {
-      fresh.asked();
+      fresh.onRequest();
       await next.load(signal);
       if (view !== next) return;
-      answered();
-      fresh.answered();
+      onLoaded();
+      fresh.onResponse();
     }, failed, pace);
     poll.now();
-    if (next.events !== undefined) news = new News(api, next.events, () => poll?.soon());
+    if (next.events !== undefined) eventStream = new EventStream(api, next.events, () => poll?.soon());
   }
 }
 
@@ -169,7 +169,7 @@ function drawFrame(current) {
   render(document.getElementById('nav'), me && Object.keys(NAMES).map(link));
   render(
     document.getElementById('who'),
-    me && h('span', {}, `${me.user} (${me.role}) at ${me.node}, cluster ${me.cluster}`),
+    me && h('span', {}, `${me.user} (${me.role}) on ${me.node}, cluster ${me.cluster}`),
     me && api.token && h('button', { 'data-act': 'logOut' }, 'Log out'),
   );
 }
@@ -178,27 +178,27 @@ function redraw() {
   render(main, view.draw());
 }
 
-function answered() {
-  if (trouble) say('');
-  trouble = false;
+function onLoaded() {
+  if (errorShown) showStatus('');
+  errorShown = false;
   redraw();
 }
 
 function failed(error, retryMs) {
   if (error instanceof ApiError && error.status === 401) {
-    leave(error.message);
+    showLogin(error.message);
     return;
   }
-  trouble = true;
-  say(`${error.message}; trying again in ${duration(Math.ceil(retryMs / 1000))}. What is shown may be old.`, true);
+  errorShown = true;
+  showStatus(`${error.message}. Retrying in ${duration(Math.ceil(retryMs / 1000))}. The data may be out of date.`, true);
 }
 
-function leave(why) {
-  forget();
-  show(login(context, why));
+function showLogin(reason) {
+  clearSession();
+  show(login(context, reason));
 }
 
-function say(text, bad = false) {
+function showStatus(text, bad = false) {
   const status = document.getElementById('status');
   status.textContent = text;
   status.className = bad ? 'bad' : '';
@@ -206,8 +206,8 @@ function say(text, bad = false) {
 
 const common = {
   logOut() {
-    leave('');
-    tabs.tellLoggedOut();
+    showLogin('');
+    tabs.broadcastLogout();
   },
 };
 
@@ -228,7 +228,7 @@ document.addEventListener('keydown', (event) => {
   }
 });
 window.addEventListener('hashchange', () => {
-  if (!takeLogin()) return route();
+  if (!takeLoginToken()) return route();
   api = new Api(sessionStorage.getItem(TOKEN));
   return start();
 });

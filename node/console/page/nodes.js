@@ -1,8 +1,8 @@
 // Node helpers that several views share: status, utilization, grouping and short names.
 
-import { bar } from './parts.js';
+import { bar } from './components.js';
 
-export const CONDITIONS = { lost: 'lost', unfit: 'unfit', cordoned: 'cordoned', full: 'full', well: 'well' };
+export const CONDITIONS = { lost: 'unreachable', unfit: 'unhealthy', cordoned: 'cordoned', full: 'full', well: 'healthy' };
 export const MARKS = { lost: '✕', unfit: '!', cordoned: '⊘' };
 const FULL = 0.95;
 
@@ -11,18 +11,18 @@ export function condition(node) {
   if (node.state !== 'alive') return 'lost';
   if (node.trouble) return 'unfit';
   if (node.draining || !node.accepting) return 'cordoned';
-  return fullness(node, 'fuller') >= FULL ? 'full' : 'well';
+  return utilization(node, 'fuller') >= FULL ? 'full' : 'well';
 }
 
-export function words(node) {
-  if (node.stand_in) return `${node.state}, ${node.stand_in} stands in for its jobs`;
+export function statusText(node) {
+  if (node.stand_in) return `${node.state}, its jobs failed over to ${node.stand_in}`;
   if (node.draining) return `${node.state}, draining`;
-  if (node.trouble) return `${node.state}, unfit`;
+  if (node.trouble) return `${node.state}, unhealthy`;
   return node.accepting || node.state !== 'alive' ? node.state : `${node.state}, cordoned`;
 }
 
 /** Return the committed or used fraction of the permitted amount. The result can exceed 1. */
-export function fullness(node, measure) {
+export function utilization(node, measure) {
   const share = (amounts, field, ratio) => amounts[field] / (node.allocatable[field] * node.permitted[ratio] || 1);
   const shares = {
     memory: share(node.committed, 'memory_bytes', 'memory'),
@@ -37,17 +37,17 @@ export function fullness(node, measure) {
  * Draw the used and committed amounts as a bar. Its length is the larger of the allocatable and permitted amounts. With
  * overcommit, a mark shows the allocatable amount.
  */
-export function amountBar(node, field, ratio, shape) {
+export function amountBar(node, field, ratio, format) {
   const allocatable = node.allocatable[field];
   const whole = allocatable * Math.max(1, node.permitted[ratio]) || 1;
-  const said = `used ${shape(node.used[field])}, committed ${shape(node.committed[field])},`
-    + ` permitted ${shape(allocatable * node.permitted[ratio])}, allocatable ${shape(allocatable)}`;
+  const description = `used ${format(node.used[field])}, committed ${format(node.committed[field])},`
+    + ` permitted ${format(allocatable * node.permitted[ratio])}, allocatable ${format(allocatable)}`;
   const mark = node.permitted[ratio] > 1 ? allocatable / whole : null;
-  return bar(said, node.used[field] / whole, node.committed[field] / whole, mark);
+  return bar(description, node.used[field] / whole, node.committed[field] / whole, mark);
 }
 
 /** Return the names' common prefix, up to a separator: "gpu-" for gpu-a and gpu-b, but "" for n1 and n2. */
-export function commonStart(names) {
+export function commonPrefix(names) {
   if (names.length < 2) return '';
   let start = names[0];
   for (const name of names) while (!name.startsWith(start)) start = start.slice(0, -1);

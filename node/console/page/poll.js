@@ -1,7 +1,7 @@
 // Polls at a fixed interval, backs off exponentially after failures, and pauses while the page is hidden.
 
-const SLOWEST_MS = 60_000;
-export const LEAST_MS = 3000;
+const MAX_INTERVAL_MS = 60_000;
+export const MIN_INTERVAL_MS = 3000;
 
 export class Poll {
   /**
@@ -12,19 +12,19 @@ export class Poll {
     this.work = work;
     this.failed = failed;
     this.pace = pace;
-    this.askedMs = 0;
+    this.requestedMs = 0;
     this.failures = 0;
     this.again = false;
     this.stopping = new AbortController();
-    this.seen = () => !document.hidden && this.now();
-    document.addEventListener('visibilitychange', this.seen, { signal: this.stopping.signal });
+    this.onVisible = () => !document.hidden && this.now();
+    document.addEventListener('visibilitychange', this.onVisible, { signal: this.stopping.signal });
   }
 
   /** Schedule an early poll, at least MIN_INTERVAL_MS after the previous one. */
   soon() {
     if (this.busy || document.hidden || this.stopping.signal.aborted) return;
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.now(), Math.max(0, this.askedMs + LEAST_MS - Date.now()));
+    this.timer = setTimeout(() => this.now(), Math.max(0, this.requestedMs + MIN_INTERVAL_MS - Date.now()));
   }
 
   /** Poll immediately. If a poll is in progress, poll again when it finishes. */
@@ -33,7 +33,7 @@ export class Poll {
     this.again = this.busy;
     if (this.busy || this.stopping.signal.aborted) return;
     this.busy = true;
-    this.askedMs = Date.now();
+    this.requestedMs = Date.now();
     let waitMs;
     try {
       await this.work(this.stopping.signal);
@@ -43,7 +43,7 @@ export class Poll {
       if (this.stopping.signal.aborted) return;
       this.failures += 1;
       // Random jitter prevents many pages from retrying at the same time.
-      waitMs = Math.min(SLOWEST_MS, LEAST_MS * 2 ** this.failures) * (0.75 + Math.random() / 2);
+      waitMs = Math.min(MAX_INTERVAL_MS, MIN_INTERVAL_MS * 2 ** this.failures) * (0.75 + Math.random() / 2);
       this.failed(error, waitMs);
     } finally {
       this.busy = false;

@@ -17,17 +17,17 @@ export class Tabs {
   borrow() {
     return new Promise((resolve) => {
       const done = (token) => {
-        this.channel.removeEventListener('message', hear);
+        this.channel.removeEventListener('message', onMessage);
         resolve(token);
       };
-      const hear = ({ data }) => data.token && done(data.token);
-      this.channel.addEventListener('message', hear);
+      const onMessage = ({ data }) => data.token && done(data.token);
+      this.channel.addEventListener('message', onMessage);
       this.channel.postMessage({ ask: true });
       setTimeout(() => done(null), WAIT_MS);
     });
   }
 
-  tellLoggedOut() {
+  broadcastLogout() {
     this.channel.postMessage({ loggedOut: true });
   }
 }

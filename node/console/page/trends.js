@@ -1,65 +1,65 @@
 // Small history graphs for the last three hours, day or week. Each caption repeats the values as text.
 
-import { asked } from './address.js';
+import { param } from './url.js';
 import { h } from './dom.js';
 import { bytes, cores, duration } from './format.js';
-import { choice } from './parts.js';
+import { choice } from './components.js';
 
 const HEIGHT = 40;
-const ASKED_EVERY_MS = 60_000;
+const REFRESH_MS = 60_000;
 const SPANS = { hours: '3 hours', day: 'day', week: 'week' };
 const STEPS_MIN = 20;
 const STEPS = { hours: 180, day: 96, week: 168 };
 const counted = (value) => Math.round(value).toLocaleString('en');
 
 // A graph consists of areas and an optional line, largest first. Each has a colour, a label and a value function.
-const amounts = (field, shape) => ({
-  shape,
+const amounts = (field, format) => ({
+  format,
   parts: [
-    { colour: 'line', word: 'permitted', of: (step) => step.permitted[field] },
-    { colour: 'outlined', word: 'committed', of: (step) => step.committed[field] },
-    { colour: 'filled', word: 'used', of: (step) => step.used[field] },
+    { colour: 'line', label: 'permitted', of: (step) => step.permitted[field] },
+    { colour: 'outlined', label: 'committed', of: (step) => step.committed[field] },
+    { colour: 'filled', label: 'used', of: (step) => step.used[field] },
   ],
 });
 const GRAPHS = {
   CPU: amounts('cpu_milli', cores),
   Memory: amounts('memory_bytes', bytes),
-  Queue: { shape: counted, parts: [{ colour: 'filled', word: 'waiting', of: (step) => step.waiting }] },
-  'Longest wait': { shape: duration, parts: [{ colour: 'filled', word: 'waited', of: (step) => step.oldest_wait_s }] },
-  'Running tasks': { shape: counted, parts: [{ colour: 'filled', word: 'running', of: (step) => step.containers }] },
-  'Ended tasks': { shape: counted, summed: true, parts: [
-    { colour: 'outlined', word: 'ended', of: (step) => step.ended },
-    { colour: 'bad', word: 'failed', of: (step) => step.failed },
+  Queue: { format: counted, parts: [{ colour: 'filled', label: 'waiting', of: (step) => step.waiting }] },
+  'Longest wait': { format: duration, parts: [{ colour: 'filled', label: 'wait', of: (step) => step.oldest_wait_s }] },
+  'Running tasks': { format: counted, parts: [{ colour: 'filled', label: 'running', of: (step) => step.containers }] },
+  'Finished tasks': { format: counted, summed: true, parts: [
+    { colour: 'outlined', label: 'finished', of: (step) => step.ended },
+    { colour: 'bad', label: 'failed', of: (step) => step.failed },
   ] },
 };
 
-const span = () => (Object.hasOwn(SPANS, asked('span')) ? asked('span') : 'hours');
+const span = () => (Object.hasOwn(SPANS, param('span')) ? param('span') : 'hours');
 
 /** Fetch the history of a node, or of the cluster if `node` is empty, and cache it in `past`. */
-export async function recall(api, past, node, signal) {
-  if (past.span === span() && Date.now() - past.atMs < ASKED_EVERY_MS) return;
+export async function loadTrends(api, past, node, signal) {
+  if (past.span === span() && Date.now() - past.atMs < REFRESH_MS) return;
   const query = new URLSearchParams({ span: span(), ...(node && { node }) });
   try {
     const { data } = await api.get(`/v1/trends?${query}`, { signal });
-    Object.assign(past, { trend: data, why: '' });
+    Object.assign(past, { trend: data, error: '' });
   } catch (error) {
     if (signal.aborted || error.status === 401) throw error;
     // Nodes of older releases record no history and respond with 404.
-    Object.assign(past, { trend: null, why: error.status === 404 ? '' : error.message });
+    Object.assign(past, { trend: null, error: error.status === 404 ? '' : error.message });
   }
   Object.assign(past, { span: span(), atMs: Date.now() });
 }
 
 /** Draw the named graphs. Return null until data has arrived. */
 export function trends(past, names) {
-  if (past.why) return h('p', { class: 'note bad' }, `How it was is not known: ${past.why}.`);
+  if (past.error) return h('p', { class: 'note bad' }, `Cannot load the history: ${past.error}.`);
   if (!past.trend?.steps.length) return null;
-  return h('section', { class: 'trends', 'aria-label': 'How it was' },
-    h('div', { class: 'span' }, choice('The last', 'span', SPANS, span())),
+  return h('section', { class: 'trends', 'aria-label': 'History' },
+    h('div', { class: 'span' }, choice('Last', 'span', SPANS, span())),
     h('div', { class: 'graphs' }, names.map((name) => graph(name, GRAPHS[name], past.trend))));
 }
 
-function graph(name, { shape, parts, summed }, { steps, step_s: stepS }) {
+function graph(name, { format, parts, summed }, { steps, step_s: stepS }) {
   const end = Math.floor(Date.now() / 1000 / stepS) + 1;
   const count = Math.min(STEPS[span()], Math.max(STEPS_MIN, end - steps[0].unix_s / stepS)); // a new cluster has few
   const placed = steps.map((step) => ({ ...step, x: step.unix_s / stepS - end + count })).filter(({ x }) => x >= 0 && x < count);
@@ -67,14 +67,14 @@ function graph(name, { shape, parts, summed }, { steps, step_s: stepS }) {
   const most = Math.max(...parts.flatMap(({ of }) => placed.map(of)), 1e-9);
   const now = ({ of }) => (summed ? placed.reduce((sum, step) => sum + of(step), 0) : of(placed.at(-1)));
   const peak = placed.reduce((best, step) => (parts.at(-1).of(step) > parts.at(-1).of(best) ? step : best));
-  const said = `${name}, the last ${SPANS[span()]}: ${parts.at(-1).word} at most ${shape(parts.at(-1).of(peak))}, ${ago(peak, end, stepS)}`;
+  const description = `${name}, last ${SPANS[span()]}: ${parts.at(-1).label} peaked at ${format(parts.at(-1).of(peak))}, ${ago(peak, end, stepS)}`;
   return h('figure', { class: 'graph', 'data-key': name },
     h('figcaption', {}, h('b', {}, name), parts.toReversed().map((part) =>
-      h('span', {}, h('i', { class: `key ${part.colour}` }), `${shape(now(part))} ${part.word}`))),
-    h('svg:svg', { viewBox: `0 0 ${count} ${HEIGHT}`, preserveAspectRatio: 'none', role: 'img', 'aria-label': said },
+      h('span', {}, h('i', { class: `key ${part.colour}` }), `${format(now(part))} ${part.label}`))),
+    h('svg:svg', { viewBox: `0 0 ${count} ${HEIGHT}`, preserveAspectRatio: 'none', role: 'img', 'aria-label': description },
       parts.map(({ colour, of }) => h('svg:path', { class: colour, d: path(placed, (step) => HEIGHT - (HEIGHT - 2) * of(step) / most, colour !== 'line') })),
       placed.map((step) => h('svg:rect', { class: 'touch', x: step.x, width: 1, height: HEIGHT },
-        h('svg:title', {}, `${ago(step, end, stepS)}: ${parts.toReversed().map((part) => `${shape(part.of(step))} ${part.word}`).join(', ')}`)))),
+        h('svg:title', {}, `${ago(step, end, stepS)}: ${parts.toReversed().map((part) => `${format(part.of(step))} ${part.label}`).join(', ')}`)))),
     h('small', { 'aria-hidden': 'true' }, h('span', {}, `${duration(count * stepS)} ago`), h('span', {}, 'now')));
 }
 

@@ -1,13 +1,13 @@
 // The cluster overview: the health summary, and all nodes as a heat map or a table.
 
-import { asked, change, here, link } from '../address.js';
+import { param, change, currentLink, link } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, percent, plural } from '../format.js';
-import { CONDITIONS, MARKS, amountBar, commonStart, condition, fullness, grouped, groupings, words } from '../nodes.js';
-import { badge, choice, filterField, more, sorted, table } from '../parts.js';
-import { promises } from '../promises.js';
-import { recall, trends } from '../trends.js';
-import { listen, trouble } from '../trouble.js';
+import { CONDITIONS, MARKS, amountBar, commonPrefix, condition, utilization, grouped, groupings, statusText } from '../nodes.js';
+import { badge, choice, filterField, more, sorted, table } from '../components.js';
+import { resourceTable } from '../resources.js';
+import { loadTrends, trends } from '../trends.js';
+import { healthSummary, loadHealth } from '../health.js';
 
 const HEAT_STEPS = 10;
 const DETAILED_MAX = 24; // with more nodes, tiles are small
@@ -19,40 +19,40 @@ const MEASURES = {
   memoryUsed: 'memory used',
   cpuUsed: 'CPU used',
 };
-const FORMS = { '': 'map', table: 'table', promises: 'promised and used' };
+const FORMS = { '': 'map', table: 'table', promises: 'committed and used' };
 const BY = {
   node: (node) => node.name,
   state: (node) => Object.keys(CONDITIONS).indexOf(condition(node)),
-  CPU: (node) => fullness(node, 'cpu'),
-  memory: (node) => fullness(node, 'memory'),
-  'CPU used': (node) => fullness(node, 'cpuUsed'),
-  'memory used': (node) => fullness(node, 'memoryUsed'),
+  CPU: (node) => utilization(node, 'cpu'),
+  memory: (node) => utilization(node, 'memory'),
+  'CPU used': (node) => utilization(node, 'cpuUsed'),
+  'memory used': (node) => utilization(node, 'memoryUsed'),
   containers: (node) => node.containers,
 };
 
 export function cluster(context) {
   let shown = SHOWN_STEP;
-  const state = context.remember('cluster', { nodes: null, heard: {}, past: {} });
-  const measure = () => (Object.hasOwn(MEASURES, asked('measure')) ? asked('measure') : 'fuller');
+  const state = context.cached('cluster', { nodes: null, health: {}, past: {} });
+  const measure = () => (Object.hasOwn(MEASURES, param('measure')) ? param('measure') : 'fuller');
 
   function tile(node, small, start) {
-    const share = fullness(node, measure());
+    const share = utilization(node, measure());
     const heat = Math.max(0, Math.min(HEAT_STEPS, Math.round(share * HEAT_STEPS)));
-    const said = `${node.name}: ${words(node)}, ${MEASURES[measure()]} ${percent(share)}${node.leader ? ', keeps the queue' : ''}`;
+    const description = `${node.name}: ${statusText(node)}, ${MEASURES[measure()]} ${percent(share)}${node.leader ? ', queue leader' : ''}`;
     const is = condition(node);
     return h('a', {
       href: link(`cluster/${encodeURIComponent(node.name)}`), class: `tile heat-${heat} is-${is}${small ? ' small' : ''}`,
-      title: said, 'data-key': node.name,
+      title: description, 'data-key': node.name,
     },
     h('b', {}, [MARKS[is], node.name.slice(start.length), node.leader && '★'].filter(Boolean).join(small ? '' : ' ')),
-    !small && h('span', { class: 'tile-state' }, words(node)),
-    !small && [['CPU', 'cpu_milli', 'cpu', cores], ['memory', 'memory_bytes', 'memory', bytes]].map(([label, field, ratio, shape]) =>
-      h('span', { class: 'tile-row' }, h('i', {}, label), amountBar(node, field, ratio, shape))));
+    !small && h('span', { class: 'tile-state' }, statusText(node)),
+    !small && [['CPU', 'cpu_milli', 'cpu', cores], ['memory', 'memory_bytes', 'memory', bytes]].map(([label, field, ratio, format]) =>
+      h('span', { class: 'tile-row' }, h('i', {}, label), amountBar(node, field, ratio, format))));
   }
 
   function map(found, by, small) {
     return grouped(found, by).map(([group, members]) => {
-      const start = small ? commonStart(members.map((node) => node.name)) : '';
+      const start = small ? commonPrefix(members.map((node) => node.name)) : '';
       return h('section', { class: `group${group ? ' named' : ''}`, 'data-key': `group ${group}`, 'aria-label': group || 'Nodes' },
         group && h('h2', {}, group, ' ', h('small', {}, String(members.length))),
         h('div', { class: `tiles${small ? ' dense' : ''}` }, members.map((node) => tile(node, small, start))));
@@ -60,39 +60,39 @@ export function cluster(context) {
   }
 
   function rows(found) {
-    return sorted(found, asked('sort'), BY).map((node) => ({ key: node.name, cells: [
-      h('a', { href: link(`cluster/${encodeURIComponent(node.name)}`) }, node.name), badge(words(node), condition(node)),
-      ...['cpu', 'memory', 'cpuUsed', 'memoryUsed'].map((each) => percent(fullness(node, each))), node.containers,
+    return sorted(found, param('sort'), BY).map((node) => ({ key: node.name, cells: [
+      h('a', { href: link(`cluster/${encodeURIComponent(node.name)}`) }, node.name), badge(statusText(node), condition(node)),
+      ...['cpu', 'memory', 'cpuUsed', 'memoryUsed'].map((each) => percent(utilization(node, each))), node.containers,
       h('span', { class: 'why' }, node.trouble),
     ] }));
   }
 
   function draw() {
-    const { nodes, heard } = state;
-    if (!nodes) return h('p', { class: 'note' }, 'Asking the node ...');
-    const word = asked('filter').toLowerCase();
-    const found = nodes.filter((node) => textOf(node).includes(word) && ['', condition(node)].includes(asked('is')));
+    const { nodes, health } = state;
+    if (!nodes) return h('p', { class: 'note' }, 'Loading ...');
+    const word = param('filter').toLowerCase();
+    const found = nodes.filter((node) => textOf(node).includes(word) && ['', condition(node)].includes(param('is')));
     const small = found.length > DETAILED_MAX;
     const labels = groupings(nodes);
-    const by = asked('group', labels.includes('rack') ? 'rack' : small ? 'name' : 'none');
-    const as = Object.hasOwn(FORMS, asked('as')) ? asked('as') : '';
+    const by = param('group', labels.includes('rack') ? 'rack' : small ? 'name' : 'none');
+    const as = Object.hasOwn(FORMS, param('as')) ? param('as') : '';
     return [
       h('h1', {}, 'Cluster'),
-      h('p', { class: 'note' }, summary(nodes), toLose(heard.cluster)),
-      trouble(nodes, heard),
-      trends(state.past, ['CPU', 'Memory', 'Queue', 'Ended tasks']),
+      h('p', { class: 'note' }, summary(nodes), faultTolerance(health.cluster)),
+      healthSummary(nodes, health),
+      trends(state.past, ['CPU', 'Memory', 'Queue', 'Finished tasks']),
       h('div', { class: 'controls' },
-        filterField(asked('filter'), 'Filter'),
-        choice('Nodes', 'is', { '': 'all', ...CONDITIONS }, asked('is')),
-        choice('As', 'as', FORMS, as),
+        filterField(param('filter'), 'Filter'),
+        choice('Nodes', 'is', { '': 'all', ...CONDITIONS }, param('is')),
+        choice('View', 'as', FORMS, as),
         !as && choice('Group by', 'group', { none: 'nothing', name: 'name', ...Object.fromEntries(labels.map((name) => [name, name])) }, by),
-        !as && choice('Shade', 'measure', MEASURES, measure()),
+        !as && choice('Shade by', 'measure', MEASURES, measure()),
         !as && h('span', { class: 'scale', 'aria-hidden': 'true' }, 'empty ',
           Array.from({ length: HEAT_STEPS + 1 }, (_, step) => h('i', { class: `heat-${step}` })), ' full')),
-      found.length === 0 && h('p', { class: 'note' }, 'None.'),
-      as === 'promises' && promises(found, shown, asked('sort'), here),
-      as === 'table' && table(plural(found.length, 'node'), ['node', 'state', '#CPU', '#memory', '#CPU used', '#memory used', '#containers', 'trouble'],
-        rows(found).slice(0, shown), { by: BY, sort: asked('sort'), here }),
+      found.length === 0 && h('p', { class: 'note' }, 'No matching nodes.'),
+      as === 'promises' && resourceTable(found, shown, param('sort'), currentLink),
+      as === 'table' && table(plural(found.length, 'node'), ['node', 'state', '#CPU', '#memory', '#CPU used', '#memory used', '#containers', 'problem'],
+        rows(found).slice(0, shown), { by: BY, sort: param('sort'), currentLink }),
       as === '' && map(found.slice(0, shown), by, small),
       more(Math.min(shown, found.length), found.length, 'node'),
     ];
@@ -107,7 +107,7 @@ export function cluster(context) {
       const { data } = await context.api.get('/v1/nodes', { signal });
       state.nodes = data.sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
       context.redraw();
-      await Promise.all([listen(context.api, state.heard, signal), recall(context.api, state.past, '', signal)]);
+      await Promise.all([loadHealth(context.api, state.health, signal), loadTrends(context.api, state.past, '', signal)]);
     },
     draw,
     acts: {
@@ -120,18 +120,18 @@ export function cluster(context) {
 
 function textOf(node) {
   const labels = Object.entries(node.labels).map(([name, value]) => `${name}=${value}`);
-  return [node.name, words(node), node.trouble ?? '', node.leader ? 'leader' : '', ...labels].join(' ').toLowerCase();
+  return [node.name, statusText(node), node.trouble ?? '', node.leader ? 'leader' : '', ...labels].join(' ').toLowerCase();
 }
 
-function toLose(cluster) {
-  return cluster?.protected ? ` ${plural(cluster.hosts_that_may_be_lost, 'more host')} may be lost without losing a job.` : '';
+function faultTolerance(cluster) {
+  return cluster?.protected ? ` The cluster tolerates ${plural(cluster.hosts_that_may_be_lost, 'more host failure')} without losing a job.` : '';
 }
 
 function summary(nodes) {
   const alive = nodes.filter((node) => node.state === 'alive');
   const sum = (part, field) => alive.reduce((total, node) => total + node[part][field], 0);
   const leader = nodes.find((node) => node.leader);
-  return `${plural(nodes.length, 'node')}, ${alive.length} alive; ${leader ? `${leader.name} keeps the queue` : 'nobody keeps the queue'};`
-    + ` CPU ${cores(sum('committed', 'cpu_milli'))} of ${cores(sum('allocatable', 'cpu_milli'))} cores committed,`
-    + ` memory ${bytes(sum('committed', 'memory_bytes'))} of ${bytes(sum('allocatable', 'memory_bytes'))}.`;
+  return `${plural(nodes.length, 'node')}, ${alive.length} alive. Queue leader: ${leader ? leader.name : 'none'}.`
+    + ` Committed: ${cores(sum('committed', 'cpu_milli'))} of ${cores(sum('allocatable', 'cpu_milli'))} CPU cores,`
+    + ` ${bytes(sum('committed', 'memory_bytes'))} of ${bytes(sum('allocatable', 'memory_bytes'))} memory.`;
 }

@@ -3,12 +3,12 @@
 import { coloured } from '../ansi.js';
 import { render } from '../dom.js';
 
-const KEPT_CHARACTERS = 256 * 1024;
-const PIECE_BYTES = 256 * 1024;
+const BUFFER_CHARACTERS = 256 * 1024;
+const CHUNK_BYTES = 256 * 1024;
 const WAIT_S = 20;
 const RETRY_MS = 3000;
-const SAVED_PIECE_BYTES = 4 * 1024 * 1024;
-const SAVED_PIECES_MAX = 128;
+const SAVED_CHUNK_BYTES = 4 * 1024 * 1024;
+const SAVED_CHUNKS_MAX = 128;
 
 /** Return a placeholder line for each part of the output that is no longer available. */
 function missing(gaps) {
@@ -59,13 +59,13 @@ export class LogTail {
     this.show('', 'reading');
     while (!ended && !reading.signal.aborted) {
       try {
-        const answer = await this.piece(at, reading.signal);
-        const data = await answer.arrayBuffer();
-        at = { offset: answer.headers.get('x-next-offset') ?? at.offset, attempt: answer.headers.get('x-attempt') ?? at.attempt };
-        ended = answer.headers.get('x-ended') === '1';
-        text += missing(answer.headers.get('x-gaps'));
-        text = (text + decoder.decode(data, { stream: true })).slice(-KEPT_CHARACTERS);
-        if (data.byteLength || ended) this.show(text, ended ? 'ended' : 'following');
+        const response = await this.chunk(at, reading.signal);
+        const data = await response.arrayBuffer();
+        at = { offset: response.headers.get('x-next-offset') ?? at.offset, attempt: response.headers.get('x-attempt') ?? at.attempt };
+        ended = response.headers.get('x-ended') === '1';
+        text += missing(response.headers.get('x-gaps'));
+        text = (text + decoder.decode(data, { stream: true })).slice(-BUFFER_CHARACTERS);
+        if (data.byteLength || ended) this.show(text, ended ? 'complete' : 'following');
         // All available output has been read, and following is off.
         if (!this.follow && !data.byteLength) break;
       } catch (error) {
@@ -74,32 +74,32 @@ export class LogTail {
         await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
       }
     }
-    if (!ended && !reading.signal.aborted) this.show(text, 'not followed');
+    if (!ended && !reading.signal.aborted) this.show(text, 'paused');
   }
 
-  piece(at, signal, { limit = PIECE_BYTES, waitS = this.follow ? WAIT_S : 0, alone = this.attempt } = {}) {
+  chunk(at, signal, { limit = CHUNK_BYTES, waitS = this.follow ? WAIT_S : 0, alone = this.attempt } = {}) {
     const query = new URLSearchParams({ ...at, task: this.task, stream: this.stream, limit, wait_s: waitS, alone: alone ? 1 : 0 });
-    return this.context.api.ask('GET', `${this.path}?${query}`, { signal, timeoutMs: (WAIT_S + 20) * 1000 });
+    return this.context.api.request('GET', `${this.path}?${query}`, { signal, timeoutMs: (WAIT_S + 20) * 1000 });
   }
 
   /** Download the selected attempt's output from the beginning, including the part that the page has discarded. */
   async save(name) {
-    const pieces = [];
+    const chunks = [];
     let at = { offset: '0', ...(this.attempt && { attempt: this.attempt }) };
     try {
-      for (let whole = false; !whole && pieces.length < SAVED_PIECES_MAX;) {
-        const answer = await this.piece(at, undefined, { limit: SAVED_PIECE_BYTES, waitS: 0, alone: true });
-        const data = await answer.arrayBuffer();
-        at = { offset: answer.headers.get('x-next-offset') ?? at.offset, attempt: answer.headers.get('x-attempt') ?? at.attempt };
-        whole = !data.byteLength || answer.headers.get('x-ended') === '1';
-        pieces.push(missing(answer.headers.get('x-gaps')), data);
+      for (let whole = false; !whole && chunks.length < SAVED_CHUNKS_MAX;) {
+        const response = await this.chunk(at, undefined, { limit: SAVED_CHUNK_BYTES, waitS: 0, alone: true });
+        const data = await response.arrayBuffer();
+        at = { offset: response.headers.get('x-next-offset') ?? at.offset, attempt: response.headers.get('x-attempt') ?? at.attempt };
+        whole = !data.byteLength || response.headers.get('x-ended') === '1';
+        chunks.push(missing(response.headers.get('x-gaps')), data);
       }
     } catch (error) {
-      this.context.say(`The output could not be saved: ${error.message}`, true);
+      this.context.showStatus(`The output could not be saved: ${error.message}`, true);
       return;
     }
     const file = document.createElement('a');
-    file.href = URL.createObjectURL(new Blob(pieces));
+    file.href = URL.createObjectURL(new Blob(chunks));
     file.download = name;
     file.click();
     setTimeout(() => URL.revokeObjectURL(file.href), 60_000);

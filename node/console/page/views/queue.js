@@ -1,25 +1,25 @@
 // The job list: waiting jobs in scheduling order, running jobs and finished jobs. The filters are stored in the URL.
 
-import { asked, change, here, link } from '../address.js';
+import { param, change, currentLink, link } from '../url.js';
 import { h } from '../dom.js';
 import { duration, plural } from '../format.js';
-import { asks, badge, choice, filterField, missing, named, sorted, table, time, whatRuns } from '../parts.js';
-import { recall, trends } from '../trends.js';
+import { requested, badge, choice, filterField, missing, named, sorted, table, time, imageAndCommand } from '../components.js';
+import { loadTrends, trends } from '../trends.js';
 
 const PAGE = 200;
 const JOBS_MAX = 20_000;
-const REASONS_AT_ONCE = 4;
+const CONCURRENT_EXPLAINS = 4;
 const REASONS_MAX = 25; // only this many waiting jobs get a detailed explanation
-const REASON_KEPT_MS = 15_000;
-const TABS = { waiting: 'Waiting', running: 'Running', ended: 'Ended', all: 'All' };
+const REASON_CACHE_MS = 15_000;
+const TABS = { waiting: 'Waiting', running: 'Running', ended: 'Finished', all: 'All' };
 const STATES = { waiting: 'pending,running', running: 'running', ended: 'succeeded,failed,cancelled,lost', all: '' };
-const ENDINGS = { '': 'any', 'failed,lost': 'failed or lost', succeeded: 'succeeded', cancelled: 'cancelled' };
+const RESULTS = { '': 'any', 'failed,lost': 'failed or lost', succeeded: 'succeeded', cancelled: 'cancelled' };
 const WAITS = ['resources', 'priority', 'limit', 'hold', 'begin', 'dependency', 'partition', 'reservation'];
-const WAITING_COLUMNS = ['#place', '#job', 'name', 'why', '#waits', 'starts', 'asks for', 'owner', 'home', '#priority', '#tasks'];
+const WAITING_COLUMNS = ['#position', '#job', 'name', 'reason', '#waits|wait time', 'expected start', 'requests', 'owner', 'home|home node', '#priority', '#tasks'];
 
 export function queue(context, tab = 'waiting') {
   const current = Object.hasOwn(TABS, tab) ? tab : 'waiting';
-  const kept = context.remember(`queue ${current}`, { reasons: new Map(), jobs: null, line: [], leader: '', away: [], whole: true, past: {} });
+  const cache = context.cached(`queue ${current}`, { reasons: new Map(), jobs: null, line: [], leader: '', unreachable: [], whole: true, past: {} });
   let limit = PAGE;
 
   const BY = {
@@ -31,79 +31,79 @@ export function queue(context, tab = 'waiting') {
   /** Build the API request. The server filters and limits the list, so a long queue is not transferred in full. */
   function path() {
     const query = new URLSearchParams({ order: 'newest', limit });
-    const states = (current === 'ended' && asked('state')) || STATES[current];
+    const states = (current === 'ended' && param('state')) || STATES[current];
     if (states) query.set('state', states);
-    if (asked('ids')) query.set('ids', asked('ids'));
-    if (asked('whose') === 'mine') query.set('owner', context.me.user);
+    if (param('ids')) query.set('ids', param('ids'));
+    if (param('whose') === 'mine') query.set('owner', context.me.user);
     return `/v1/jobs?${query}`;
   }
 
   function found() {
-    const word = asked('filter').toLowerCase();
-    const text = (job) => `${job.id} ${job.name} ${job.owner} ${job.home} ${job.state} ${whatRuns(job)}`.toLowerCase();
-    const jobs = kept.jobs.filter((job) => text(job).includes(word));
-    if (current !== 'waiting') return sorted(jobs, asked('sort'), BY);
+    const word = param('filter').toLowerCase();
+    const text = (job) => `${job.id} ${job.name} ${job.owner} ${job.home} ${job.state} ${imageAndCommand(job)}`.toLowerCase();
+    const jobs = cache.jobs.filter((job) => text(job).includes(word));
+    if (current !== 'waiting') return sorted(jobs, param('sort'), BY);
     // Queued jobs come first, in scheduling order. Held jobs and jobs that wait for dependencies follow.
-    const places = new Map(kept.line.map((row, index) => [row.job, index]));
-    const placeOf = (job) => places.get(job.id) ?? kept.line.length;
-    const line = jobs.filter((job) => job.tasks.pending > 0 && ['', job.waits_for].includes(asked('why')))
-      .sort((a, b) => placeOf(a) - placeOf(b) || a.submitted_unix_s - b.submitted_unix_s);
-    return sorted(line, asked('sort'), BY);
+    const positions = new Map(cache.line.map((row, index) => [row.job, index]));
+    const positionOf = (job) => positions.get(job.id) ?? cache.line.length;
+    const line = jobs.filter((job) => job.tasks.pending > 0 && ['', job.waits_for].includes(param('why')))
+      .sort((a, b) => positionOf(a) - positionOf(b) || a.submitted_unix_s - b.submitted_unix_s);
+    return sorted(line, param('sort'), BY);
   }
 
   function waitingRow(job) {
-    const row = kept.line.find((each) => each.job === job.id);
+    const row = cache.line.find((each) => each.job === job.id);
     return { key: String(job.id), cells: [
       row?.position ?? '-', toJob(job), named(job),
-      h('span', { class: 'why' }, kept.reasons.get(job.id)?.text ?? [job.waits_for, job.why].filter(Boolean).join(': ')),
-      duration(row ? row.waiting_s : Date.now() / 1000 - job.submitted_unix_s), startOf(row), asks(job), job.owner, job.home, row?.priority || '', job.tasks.pending,
+      h('span', { class: 'why' }, cache.reasons.get(job.id)?.text ?? [job.waits_for, job.why].filter(Boolean).join(': ')),
+      duration(row ? row.waiting_s : Date.now() / 1000 - job.submitted_unix_s), startOf(row), requested(job), job.owner, job.home, row?.priority || '', job.tasks.pending,
     ] };
   }
 
   const otherRow = (job) => ({ key: String(job.id), cells: [
-    toJob(job), named(job), [badge(job.state), job.unhealthy > 0 && badge('unhealthy')], counts(job), asks(job), job.owner, job.home,
+    toJob(job), named(job), [badge(job.state), job.unhealthy > 0 && badge('unhealthy')], counts(job), requested(job), job.owner, job.home,
     time(job.submitted_unix_s), time(job.ended_unix_s),
   ] });
 
   function draw() {
-    const { jobs, leader, away, whole } = kept;
-    if (!jobs) return h('p', { class: 'note' }, 'Asking the nodes ...');
+    const { jobs, leader, unreachable, whole } = cache;
+    if (!jobs) return h('p', { class: 'note' }, 'Loading ...');
     const rows = found();
-    const order = { by: BY, sort: asked('sort'), here };
+    const order = { by: BY, sort: param('sort'), currentLink };
     return [
       h('h1', {}, 'Queue'),
-      leader && h('p', { class: 'note' }, `${leader} keeps the order.`),
-      missing(away, 'jobs of these homes are not shown'),
+      leader && h('p', { class: 'note' }, `Queue leader: ${leader}`),
+      missing(unreachable, 'jobs submitted through these nodes are not shown'),
       h('div', { class: 'controls' },
         h('nav', { class: 'tabs', 'aria-label': 'Jobs' }, Object.entries(TABS).map(([name, text]) =>
-          h('a', { href: link(`queue/${name}`, { filter: asked('filter'), whose: asked('whose') }), 'aria-current': name === current ? 'page' : null }, text))),
-        filterField(asked('filter'), 'Filter'),
-        current === 'waiting' && choice('Waiting for', 'why', { '': 'anything', ...Object.fromEntries(WAITS.map((word) => [word, word])) }, asked('why')),
-        current === 'ended' && choice('How', 'state', ENDINGS, asked('state')),
-        context.operator && choice('Whose', 'whose', { '': "everybody's", mine: 'mine' }, asked('whose')),
-        asked('ids') && h('a', { href: here({ ids: '' }) }, `Only ${plural(asked('ids').split(',').length, 'chosen job')}: show all`)),
-      current === 'waiting' && trends(kept.past, ['Queue', 'Longest wait', 'Ended tasks']),
-      rows.length === 0 && h('p', { class: 'note' }, 'None.'),
+          h('a', { href: link(`queue/${name}`, { filter: param('filter'), whose: param('whose') }), 'aria-current': name === current ? 'page' : null }, text))),
+        filterField(param('filter'), 'Filter'),
+        current === 'waiting' && choice('Waiting for', 'why', { '': 'anything', ...Object.fromEntries(WAITS.map((word) => [word, word])) }, param('why')),
+        current === 'ended' && choice('Result', 'state', RESULTS, param('state')),
+        context.operator && choice('Owner', 'whose', { '': 'all users', mine: 'me' }, param('whose')),
+        param('ids') && h('a', { href: currentLink({ ids: '' }) }, `Showing ${plural(param('ids').split(',').length, 'selected job')}: show all`)),
+      current === 'waiting' && trends(cache.past, ['Queue', 'Longest wait', 'Finished tasks']),
+      rows.length === 0 && h('p', { class: 'note' }, 'No matching jobs.'),
       rows.length > 0 && (current === 'waiting'
-        ? table(`${plural(rows.length, 'job')} waiting, the next one first`, WAITING_COLUMNS, rows.map(waitingRow), order)
-        : table(plural(rows.length, 'job'), ['#job', 'name', 'state', 'tasks', 'asks for', 'owner', 'home', 'submitted', 'ended'], rows.map(otherRow), order)),
-      !whole && h('p', {}, `Looked at the newest ${jobs.length.toLocaleString('en')}. `, limit < JOBS_MAX && h('button', { 'data-act': 'more' }, 'Look further back')),
+        ? table(`${plural(rows.length, 'job')} waiting, in scheduling order`, WAITING_COLUMNS, rows.map(waitingRow), order)
+        : table(plural(rows.length, 'job'), ['#job', 'name', 'state', 'tasks', 'requests', 'owner', 'home|home node', 'submitted', 'ended|finished'], rows.map(otherRow), order)),
+      !whole && h('p', {}, `Only the newest ${plural(jobs.length, 'job')} were loaded. `, limit < JOBS_MAX && h('button', { 'data-act': 'more' }, 'Load older jobs')),
     ];
   }
 
   async function explain(signal) {
     const now = Date.now();
-    const wantedReasons = found().slice(0, REASONS_MAX).filter((job) => now - (kept.reasons.get(job.id)?.atMs ?? 0) > REASON_KEPT_MS);
+    const wantedReasons = found().slice(0, REASONS_MAX).filter((job) => now - (cache.reasons.get(job.id)?.atMs ?? 0) > REASON_CACHE_MS);
     const next = async () => {
       for (let job = wantedReasons.shift(); job; job = wantedReasons.shift()) {
         const text = await context.api.get(`/v1/jobs/${job.id}/explain`, { signal })
           .then(({ data }) => data.summary, (error) => (signal.aborted ? Promise.reject(error) : error.message));
-        kept.reasons.set(job.id, { text, atMs: Date.now() });
+        cache.reasons.set(job.id, { text, atMs: Date.now() });
       }
     };
-    await Promise.all(Array.from({ length: REASONS_AT_ONCE }, next));
-    const living = new Set(kept.jobs.map((job) => job.id));
-    for (const id of kept.reasons.keys()) if (!living.has(id)) kept.reasons.delete(id);
+    await Promise.all(Array.from({ length: CONCURRENT_EXPLAINS }, next));
+    const living = new Set(cache.jobs.map((job) => job.id));
+    for (const id of cache.reasons.keys()) if (!living.has(id)) cache.reasons.delete(id);
   }
 
   const set = (name, again) => (field) => {
@@ -119,13 +119,13 @@ export function queue(context, tab = 'waiting') {
       const [all, order] = await Promise.all([
         context.api.get(path(), { signal }),
         // If the queue leader is unreachable, the jobs are still listed, but without their positions.
-        current === 'waiting' && context.api.get('/v1/queue', { signal }).catch((error) => ({ data: { jobs: [], leader: `nobody in reach (${error.message})` } })),
+        current === 'waiting' && context.api.get('/v1/queue', { signal }).catch((error) => ({ data: { jobs: [], leader: `unreachable (${error.message})` } })),
       ]);
-      Object.assign(kept, { jobs: all.data, away: all.missing, whole: all.data.length < limit });
+      Object.assign(cache, { jobs: all.data, unreachable: all.missing, whole: all.data.length < limit });
       if (!order) return;
-      Object.assign(kept, { line: order.data.jobs, leader: order.data.leader });
+      Object.assign(cache, { line: order.data.jobs, leader: order.data.leader });
       context.redraw();
-      await Promise.all([explain(signal), recall(context.api, kept.past, '', signal)]);
+      await Promise.all([explain(signal), loadTrends(context.api, cache.past, '', signal)]);
     },
     draw,
     acts: {

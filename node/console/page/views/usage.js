@@ -2,7 +2,7 @@
 
 import { h } from '../dom.js';
 import { duration, plural } from '../format.js';
-import { choice, filterField, missing, more, table } from '../parts.js';
+import { choice, filterField, missing, more, table } from '../components.js';
 
 const SHOWN_STEP = 200;
 const DAY_MS = 86_400_000;
@@ -11,7 +11,7 @@ const COUNTERS = ['attempts', 'succeeded', 'run_ms', 'core_ms', 'memory_mib_s', 
 
 export function usage(context) {
   let rows = [];
-  let away = [];
+  let unreachable = [];
   let loaded = false;
   let filter = '';
   let by = 'day';
@@ -22,7 +22,7 @@ export function usage(context) {
   const counters = (row) => [
     row.attempts, row.succeeded, duration(row.run_ms / 1000), hours(row.core_ms), hours(row.cpu_ms), (row.memory_mib_s / 1024 / 3600).toFixed(2), hours(row.charged_ms),
   ];
-  const names = ['#attempts', '#succeeded', '#ran', '#core hours', '#CPU hours used', '#GiB hours', '#charged hours'];
+  const names = ['#attempts', '#succeeded', '#run time', '#core hours', '#CPU hours used', '#GiB hours', '#charged hours'];
 
   function chart(found) {
     const byDay = new Map();
@@ -46,11 +46,11 @@ export function usage(context) {
     async load(signal) {
       const first = new Date(Date.now() - (Number(days) - 1) * DAY_MS).toISOString().slice(0, 10);
       const query = by === 'job' ? 'by=job' : `first=${first}`;
-      ({ data: rows, missing: away } = await context.api.get(`/v1/usage?${query}`, { signal }));
+      ({ data: rows, missing: unreachable } = await context.api.get(`/v1/usage?${query}`, { signal }));
       loaded = true;
     },
     draw() {
-      if (!loaded) return h('p', { class: 'note' }, 'Asking the nodes ...');
+      if (!loaded) return h('p', { class: 'note' }, 'Loading ...');
       const found = rows.filter((row) => `${row.day} ${row.account} ${row.user} ${row.job ?? ''} ${row.name}`.toLowerCase().includes(filter.toLowerCase()));
       const jobs = by === 'job';
       const head = (row) => (jobs ? [row.job, row.name, row.account, row.user] : [row.day, row.account, row.user]);
@@ -59,13 +59,13 @@ export function usage(context) {
       const body = found.toReversed().slice(0, shown).map((row) => ({ key: head(row).join('\n'), cells: [...head(row), ...counters(row)] }));
       return [
         h('h1', {}, 'Usage'),
-        missing(away, 'what ran for jobs of these homes is not counted'),
+        missing(unreachable, 'jobs submitted through these nodes are not counted'),
         h('div', { class: 'controls' },
-          choice('By', 'by', { day: 'day, account and user', job: 'job' }, by),
-          !jobs && choice('Of', 'days', RANGES, days),
+          choice('Group by', 'by', { day: 'day, account and user', job: 'job' }, by),
+          !jobs && choice('Period', 'days', RANGES, days),
           filterField(filter, 'Filter')),
         !jobs && found.length > 0 && chart(found),
-        found.length > 0 ? table(plural(found.length, 'row'), [...lead, ...names], [sums, ...body]) : h('p', { class: 'note' }, 'Nothing has ended yet.'),
+        found.length > 0 ? table(plural(found.length, 'row'), [...lead, ...names], [sums, ...body]) : h('p', { class: 'note' }, 'No usage recorded.'),
         more(Math.min(shown, found.length), found.length, 'row'),
       ];
     },

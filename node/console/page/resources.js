@@ -1,20 +1,20 @@
 // The table of committed, used and peak resources, for one node or for all nodes.
 
-import { link } from './address.js';
+import { link } from './url.js';
 import { h } from './dom.js';
 import { bytes, cores, percent, plural } from './format.js';
-import { sorted, table } from './parts.js';
+import { sorted, table } from './components.js';
 
 /** Each resource is [label, field in amounts, field in ratios, formatter]. */
 export const RESOURCES = [['CPU', 'cpu_milli', 'cpu', cores], ['memory', 'memory_bytes', 'memory', bytes]];
-export const COLUMNS = ['used', 'peak', 'committed', 'permitted', 'allocatable', 'waiting'];
+export const COLUMNS = ['used', 'peak', 'committed', 'permitted', 'allocatable', 'pressure'];
 
-const ofWhatThereIs = (part) => ([node, [, field]]) => (node[part]?.[field] ?? 0) / (node.allocatable[field] || 1);
+const fractionOfAllocatable = (part) => ([node, [, field]]) => (node[part]?.[field] ?? 0) / (node.allocatable[field] || 1);
 const BY = {
   node: ([node]) => node.name,
-  used: ofWhatThereIs('used'),
-  peak: ofWhatThereIs('peak'),
-  committed: ofWhatThereIs('committed'),
+  used: fractionOfAllocatable('used'),
+  peak: fractionOfAllocatable('peak'),
+  committed: fractionOfAllocatable('committed'),
   permitted: ([node, [, , ratio]]) => node.permitted[ratio],
   waiting: ([node, [, , ratio]]) => node.pressure?.[ratio] ?? 0,
 };
@@ -22,12 +22,12 @@ const BY = {
 /**
  * Return the cell texts for COLUMNS. Nodes of the first release report no peak, and some kernels report no pressure.
  */
-export function cells(node, [, field, ratio, shape]) {
+export function cells(node, [, field, ratio, format]) {
   const permitted = node.permitted[ratio];
-  const how = node.learns?.includes(ratio) ? ' learnt' : permitted === 1 ? '' : ` ×${Number(permitted.toFixed(2))}`;
+  const how = node.learns?.includes(ratio) ? ' (learned)' : permitted === 1 ? '' : ` ×${Number(permitted.toFixed(2))}`;
   return [
-    shape(node.used[field]), node.peak ? shape(node.peak[field]) : '', shape(node.committed[field]),
-    shape(Math.round(node.allocatable[field] * permitted)) + how, shape(node.allocatable[field]),
+    format(node.used[field]), node.peak ? format(node.peak[field]) : '', format(node.committed[field]),
+    format(Math.round(node.allocatable[field] * permitted)) + how, format(node.allocatable[field]),
     node.pressure?.[ratio] === undefined ? '' : percent(node.pressure[ratio]),
   ];
 }
@@ -36,18 +36,19 @@ export function cells(node, [, field, ratio, shape]) {
  * Build a table with the totals of all live nodes, followed by one row per node and resource. Amounts are sorted as
  * fractions of the allocatable amount.
  */
-export function promises(nodes, shown, sort, here) {
+export function resourceTable(nodes, shown, sort, currentLink) {
   const row = (name, of, resource) => ({ key: `${resource[0]} of ${of.name}`, cells: [name, resource[0], ...cells(of, resource)] });
-  const all = together(nodes.filter((node) => node.state === 'alive'));
+  const columns = COLUMNS.map((name) => (name === 'pressure' ? '#waiting|pressure' : `#${name}`));
+  const all = combine(nodes.filter((node) => node.state === 'alive'));
   const lines = sorted(nodes.flatMap((node) => RESOURCES.map((resource) => [node, resource])), sort, BY).slice(0, shown * RESOURCES.length);
-  return table(plural(nodes.length, 'node'), ['node', 'of', ...COLUMNS.map((name) => `#${name}`)], [
-    ...RESOURCES.map((resource) => row(h('b', {}, 'all alive'), all, resource)),
+  return table(plural(nodes.length, 'node'), ['node', 'resource', ...columns], [
+    ...RESOURCES.map((resource) => row(h('b', {}, 'all live nodes'), all, resource)),
     ...lines.map(([node, resource]) => row(h('a', { href: link(`cluster/${encodeURIComponent(node.name)}`) }, node.name), node, resource)),
-  ], { by: BY, sort, here });
+  ], { by: BY, sort, currentLink });
 }
 
 /** Combine nodes into one summary. Amounts are added, and the pressure is the maximum of any node. */
-function together(nodes) {
+function combine(nodes) {
   const sum = (amount) => Object.fromEntries(RESOURCES.map(([, field, ratio]) => [field, nodes.reduce((total, node) => total + amount(node, field, ratio), 0)]));
   const [allocatable, used, committed] = ['allocatable', 'used', 'committed'].map((part) => sum((node, field) => node[part][field]));
   const permitted = sum((node, field, ratio) => node.allocatable[field] * node.permitted[ratio]);

@@ -13,16 +13,16 @@ export function read() {
 }
 
 /** Return a query parameter of the current view. */
-export const asked = (name, otherwise = '') => read().query.get(name) ?? otherwise;
+export const param = (name, otherwise = '') => read().query.get(name) ?? otherwise;
 
 /** Return the URL of the current view with changed parameters. An empty string removes a parameter. */
-export function here(changes) {
+export function currentLink(changes) {
   const { path, query } = read();
   return link(path.map(encodeURIComponent).join('/'), { ...Object.fromEntries(query), ...changes });
 }
 
 /** Change parameters in place, so that typing in a filter does not add a history entry for each letter. */
-export const change = (changes) => history.replaceState(null, '', here(changes));
+export const change = (changes) => history.replaceState(null, '', currentLink(changes));
 
 function decoded(part) {
   try {

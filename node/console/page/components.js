@@ -1,7 +1,7 @@
 // UI components that several views share.
 
 import { h } from './dom.js';
-import { bytes, cores, moment, plural } from './format.js';
+import { bytes, cores, timestamp, plural } from './format.js';
 
 const FINAL = ['succeeded', 'failed', 'cancelled', 'lost'];
 
@@ -10,18 +10,18 @@ export const isFinal = (state) => FINAL.includes(state);
 export const badge = (text, state = text) => h('span', { class: `badge state-${state}` }, text);
 
 export const time = (unixS) =>
-  unixS ? h('time', { datetime: new Date(unixS * 1000).toISOString() }, moment(unixS)) : '';
+  unixS ? h('time', { datetime: new Date(unixS * 1000).toISOString() }, timestamp(unixS)) : '';
 
 /** Show a job's name above its image and command. Home nodes of the first release report neither. */
 export function named(job) {
-  const runs = whatRuns(job);
+  const runs = imageAndCommand(job);
   return [job.name, runs && h('small', { class: 'runs', title: runs }, runs)];
 }
 
-export const whatRuns = ({ asked = {} }) => [asked.image, asked.command?.join(' ')].filter(Boolean).join(': ');
+export const imageAndCommand = ({ asked = {} }) => [asked.image, asked.command?.join(' ')].filter(Boolean).join(': ');
 
 /** Describe the resources that each task of a job requests. */
-export function asks({ asked = {} }) {
+export function requested({ asked = {} }) {
   const more = Object.entries(asked.extra ?? {}).map(([name, count]) => `${count} ${name}`);
   return asked.cpu_milli ? [`${cores(asked.cpu_milli)} CPU`, bytes(asked.memory_bytes ?? 0), ...more].join(', ') : '';
 }
@@ -30,23 +30,24 @@ export function asks({ asked = {} }) {
  * Build a table that scrolls horizontally, and becomes a list of cards on a narrow screen.
  *
  * `columns` lists the column names. A leading # marks a numeric column. "key|label" displays a label that differs from
- * the sort key in the URL. `order` has `by` (see `sorted`), the current `sort`, and `here`, which builds the header
+ * the sort key in the URL. `order` has `by` (see `sorted`), the current `sort`, and `currentLink`, which builds the header
  * links.
  */
 export function table(caption, columns, rows, order = { by: {} }) {
   const number = columns.map((name) => name.startsWith('#'));
-  const names = columns.map((name) => name.replace('#', ''));
-  const cell = (content, index) => h('td', { class: number[index] ? 'number' : null, 'data-label': names[index] }, content);
+  const keys = columns.map((name) => name.replace('#', '').split('|')[0]);
+  const labels = columns.map((name) => name.replace('#', '').split('|').at(-1));
+  const cell = (content, index) => h('td', { class: number[index] ? 'number' : null, 'data-label': labels[index] }, content);
   const head = (name, index) => {
     const now = { [name]: 'ascending', [`-${name}`]: 'descending' }[order.sort];
     const next = { undefined: number[index] ? `-${name}` : name, ascending: `-${name}`, descending: name }[now];
     return h('th', { scope: 'col', class: number[index] ? 'number' : null, 'aria-sort': now },
-      Object.hasOwn(order.by, name) ? h('a', { href: order.here({ sort: next }) }, name, { ascending: ' ↑', descending: ' ↓' }[now]) : name);
+      Object.hasOwn(order.by, name) ? h('a', { href: order.currentLink({ sort: next }) }, labels[index], { ascending: ' ↑', descending: ' ↓' }[now]) : labels[index]);
   };
   return h('div', { class: 'wide', tabindex: 0, role: 'region', 'aria-label': caption },
     h('table', { class: 'cards' },
       h('caption', {}, caption),
-      h('thead', {}, h('tr', {}, names.map(head))),
+      h('thead', {}, h('tr', {}, keys.map(head))),
       h('tbody', {}, rows.map(({ key, cells }) => h('tr', { 'data-key': key }, cells.map(cell))))));
 }
 
@@ -61,8 +62,8 @@ export function sorted(items, sort, by) {
 
 /** Show a table of events, newest first. */
 export function events(found) {
-  if (!found.length) return h('p', { class: 'note' }, 'Nothing that is remembered.');
-  return table(plural(found.length, 'event'), ['when', 'what', '#job', 'told'], found.toReversed().map((event) => ({ key: event.id, cells: [
+  if (!found.length) return h('p', { class: 'note' }, 'No recent events.');
+  return table(plural(found.length, 'event'), ['time', 'event', '#job', 'message'], found.toReversed().map((event) => ({ key: event.id, cells: [
     time(event.unix_s), event.kind, event.job ? h('a', { href: `#/jobs/${event.job}` }, String(event.job)) : '', h('span', { class: 'why' }, event.text),
   ] })));
 }
@@ -70,7 +71,7 @@ export function events(found) {
 /** Show a warning if any nodes did not respond. */
 export function missing(names, what) {
   if (!names.length) return null;
-  return h('p', { class: 'note bad' }, `No answer from ${names.join(', ')}: ${what}.`);
+  return h('p', { class: 'note bad' }, `No response from ${names.join(', ')}: ${what}.`);
 }
 
 /** Build the filter field. The / key focuses it. */

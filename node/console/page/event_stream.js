@@ -4,13 +4,13 @@ const WAIT_S = 30;
 const RETRY_MS = 10_000;
 const EVENTS_MAX = 1000;
 
-export class News {
+export class EventStream {
   /** `filter` is a query for GET /v1/events, such as "job=1001". `onEvents()` is called when events arrive. */
-  constructor(api, filter, tell) {
+  constructor(api, filter, onEvents) {
     this.api = api;
     this.filter = filter;
-    this.tell = tell;
-    this.heard = false; // while this is false, the caller must poll at its normal rate
+    this.onEvents = onEvents;
+    this.connected = false; // while this is false, the caller must poll at its normal rate
     this.stopping = new AbortController();
     this.listen();
   }
@@ -24,19 +24,19 @@ export class News {
     let after = null;
     while (!signal.aborted) {
       try {
-        await seen(signal);
+        await untilVisible(signal);
         const query = new URLSearchParams(this.filter);
         // The first request only fetches the current cursor.
         for (const [name, value] of Object.entries(after ? { after, wait_s: WAIT_S, limit: EVENTS_MAX } : { limit: 1 })) query.set(name, value);
-        const answer = await this.api.ask('GET', `/v1/events?${query}`, { signal, timeoutMs: (WAIT_S + 20) * 1000 });
-        const events = await answer.json();
-        const next = answer.headers.get('x-next-after');
-        if (!next) throw new Error('no place in the stream');
-        this.heard = true;
-        if (after && events.length) this.tell();
+        const response = await this.api.request('GET', `/v1/events?${query}`, { signal, timeoutMs: (WAIT_S + 20) * 1000 });
+        const events = await response.json();
+        const next = response.headers.get('x-next-after');
+        if (!next) throw new Error('the response has no event cursor');
+        this.connected = true;
+        if (after && events.length) this.onEvents();
         after = next;
       } catch {
-        this.heard = false;
+        this.connected = false;
         if (!signal.aborted) await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
       }
     }
@@ -44,7 +44,7 @@ export class News {
 }
 
 /** Wait until the page is visible. */
-async function seen(signal) {
+async function untilVisible(signal) {
   while (document.hidden && !signal.aborted) {
     await new Promise((resolve) => document.addEventListener('visibilitychange', resolve, { once: true, signal }));
   }

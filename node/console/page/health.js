@@ -1,0 +1,94 @@
+// The health summary. It lists unreachable nodes, failed jobs and other problems, each with a link to the details.
+
+import { link } from './url.js';
+import { h } from './dom.js';
+import { plural } from './format.js';
+import { condition } from './nodes.js';
+
+const RECENT_S = 3600;
+const RESTARTS_S = 900;
+const JOBS_MAX = 100;
+const NAMED_MAX = 3;
+const REFRESH_MS = 10_000;
+
+const shortList = (names) => names.slice(0, NAMED_MAX).join(', ') + (names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} more` : '');
+const atLeast = (jobs) => (jobs.length < JOBS_MAX ? String(jobs.length) : `${JOBS_MAX}+`);
+
+/** Fetch jobs, services and schedules into `health`. They are polled less often than the nodes. */
+export async function loadHealth(api, health, signal) {
+  if (Date.now() - (health.atMs ?? 0) < REFRESH_MS) return;
+  const nowS = Math.floor(Date.now() / 1000);
+  const requests = {
+    failed: `/v1/jobs?state=failed,lost&active_since=${nowS - RECENT_S}&order=newest&limit=${JOBS_MAX}`,
+    waiting: `/v1/jobs?state=pending&order=newest&limit=${JOBS_MAX}`,
+    restarts: `/v1/events?kind=task.restarted&since=${nowS - RESTARTS_S}&limit=1000`,
+    services: '/v1/services',
+    schedules: '/v1/schedules',
+    cluster: '/v1/cluster',
+  };
+  health.errors = [];
+  await Promise.all(Object.entries(requests).map(async ([name, path]) => {
+    try {
+      health[name] = (await api.get(path, { signal })).data;
+    } catch (error) {
+      if (signal.aborted || error.status === 401) throw error;
+      health.errors.push(`${name}: ${error.message}`);
+    }
+  }));
+  health.atMs = Date.now();
+}
+
+/**
+ * Return the findings, most severe first. A 'critical' finding is a problem. A 'warning' is intentional or temporary.
+ */
+function findings(nodes, { failed = [], waiting = [], restarts = [], services = [], schedules = [], cluster = {} }) {
+  const found = [];
+  const add = (kind, count, title, detail, href) => { if (count !== 0) found.push({ kind, count, title, detail, href }); };
+  const nodesIn = (wanted) => nodes.filter((node) => condition(node) === wanted);
+  const ofNodes = (kind, wanted, title, detail) => {
+    const chosen = nodesIn(wanted);
+    add(kind, chosen.length, `${chosen.length === 1 ? 'node' : 'nodes'} ${title}`, detail(chosen), link('cluster', { is: wanted }));
+  };
+  const named = (chosen) => shortList(chosen.map((node) => node.name));
+
+  ofNodes('critical', 'lost', 'unreachable', named);
+  ofNodes('critical', 'unfit', 'unhealthy', (chosen) => shortList(chosen.map((node) => `${node.name}: ${node.trouble}`)));
+  if (cluster.protected && !cluster.hosts_that_may_be_lost) {
+    const unreachable = cluster.members.filter((member) => !member.well).map((member) => member.node);
+    add('critical', 'no', 'further host failure tolerated', unreachable.length ? `unreachable: ${shortList(unreachable)}` : `not highly available: ${shortList(cluster.unprotected)}`, link('cluster'));
+  }
+  const unhealthy = services.filter((service) => ['failed', 'degraded'].includes(service.state));
+  add('critical', unhealthy.length, unhealthy.length === 1 ? 'unhealthy service' : 'unhealthy services',
+    shortList(unhealthy.map((service) => `${service.name}: ${service.ready} of ${service.replicas} ready`)),
+    link('queue/all', { ids: unhealthy.flatMap((service) => service.instances.map((each) => each.job)).slice(0, JOBS_MAX).join() }));
+  const late = schedules.filter(({ doing, runs }) => doing || ['failed', 'lost'].includes(runs.at(-1)?.state));
+  add('critical', late.length, late.length === 1 ? 'unhealthy schedule' : 'unhealthy schedules',
+    shortList(late.map(({ name, doing, runs }) => `${name}: ${doing || `last run ${runs.at(-1).state}`}`)),
+    link('queue/all', { ids: late.flatMap(({ runs }) => runs.flatMap((run) => run.job ?? [])).join() }));
+  add('critical', failed.length && atLeast(failed), failed.length === 1 ? 'job failed' : 'jobs failed',
+    `in the last hour: ${shortList(failed.map((job) => job.name))}`, link('queue/ended', { state: 'failed,lost' }));
+  const times = new Map();
+  for (const event of restarts) times.set(event.job, (times.get(event.job) ?? 0) + 1);
+  const most = [...times].sort((a, b) => b[1] - a[1]).slice(0, JOBS_MAX);
+  add('critical', times.size, times.size === 1 ? 'job restarting' : 'jobs restarting',
+    shortList(most.map(([job, count]) => `${job}: ${plural(count, 'time')} in 15 min`)), link('queue/all', { ids: most.map(([job]) => job).join() }));
+  ofNodes('warning', 'cordoned', 'cordoned', named);
+  const reasons = new Map();
+  for (const job of waiting) reasons.set(job.waits_for || 'startup', (reasons.get(job.waits_for || 'startup') ?? 0) + 1);
+  add('warning', waiting.length && atLeast(waiting), waiting.length === 1 ? 'job waiting' : 'jobs waiting',
+    [...reasons].sort((a, b) => b[1] - a[1]).map(([reason, count]) => `${count} for ${reason}`).join(', '), link('queue/waiting'));
+  ofNodes('plain', 'full', 'full', () => `of ${nodes.length}, with at least 95 % committed`);
+  return found;
+}
+
+export function healthSummary(nodes, health) {
+  const found = findings(nodes, health);
+  const critical = found.filter((each) => each.kind === 'critical').length;
+  const unknown = health.atMs === undefined || health.errors.length > 0;
+  const verdict = critical ? `${plural(critical, 'problem')} found` : unknown ? 'Status incomplete' : 'No problems found';
+  return h('section', { 'aria-label': 'Cluster health' },
+    h('p', { class: `verdict ${critical ? 'bad' : unknown ? '' : 'good'}` }, `${critical ? '✕' : unknown ? '…' : '✓'} ${verdict}`),
+    h('div', { class: 'findings' }, found.map(({ kind, count, title, detail, href }) =>
+      h('a', { class: `finding ${kind}`, href, 'data-key': title }, h('b', {}, String(count)), h('span', {}, title), h('small', {}, detail)))),
+    health.errors?.length > 0 && h('p', { class: 'note bad' }, `Failed to load ${health.errors.join('; ')}.`));
+}
