@@ -1,13 +1,13 @@
-# make demo   a guided tour: three nodes on this machine share work, lose an agent, lose a host, and leave no trace
-# make test   all checks (ruff, mypy) and all tests
-# make test-references   ask a real Slurm and Docker's engine again what tests/*/reference hold (root; the packages named in the scripts there)
-# make test-guest   the tests of containers again, on an emulated machine with pure cgroup v2 (qemu; over an hour)
-# All set up what they need first: a virtual environment in .venv and, as root on Debian or Ubuntu, LXC and friends from apt.
+# make demo   run a guided tour: three local nodes run jobs, survive an agent crash and a host failure, and are removed
+# make test   run all checks (ruff, mypy) and all tests
+# make test-references   verify tests/*/reference against real Slurm and Docker (needs root and the packages listed in the scripts there)
+# make test-guest   run the container tests in a QEMU guest that has only cgroup v2 (takes over an hour)
+# Each target first creates a virtual environment in .venv. As root on Debian or Ubuntu, it also installs LXC and related packages.
 
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.complete
-# By file, for its tests share a lab: pytest-xdist's groups have no effect with pytest 9.2.
+# Distribute tests by file, because a file's tests share a lab. pytest-xdist's groups have no effect with pytest 9.2.
 PYTEST_ARGUMENTS ?= -n auto --dist loadfile --no-loadscope-reorder
 
 .PHONY: setup demo test test-references host-for-tests test-guest check requirements deb clean
@@ -15,7 +15,7 @@ PYTEST_ARGUMENTS ?= -n auto --dist loadfile --no-loadscope-reorder
 setup: $(STAMP)
 	@tools/prepare-host
 
-# With a compiler there, the environment has the small programs that containers are started by.
+# If a C compiler is available, the setup also builds the helper programs that start containers.
 $(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(wildcard node/runtime/*.c node/runtime/lxc/*.c)
 	@tools/prepare-host
 	@tools/make-venv $(VENV)
@@ -24,7 +24,7 @@ $(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(wildcard
 demo: setup
 	@$(BIN)/fofoca lab demo
 
-# Checks need no package of the tests, which may take minutes to install.
+# The checks do not need the system packages for the tests, which can take minutes to install.
 test:
 	@$(MAKE) --no-print-directory --jobs=2 check host-for-tests
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS)
@@ -45,11 +45,11 @@ check: setup
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
 
-# Pins every dependency with the hashes of its files; the output must not name a registry, and a test sees to it.
+# Pin every dependency with its file hashes. The output must not name a registry, which a test verifies.
 requirements: setup
 	@tools/pin-requirements
 
-# A package for this release of Debian or Ubuntu, in dist/.
+# Build a package for the running Debian or Ubuntu release, in dist/.
 deb: setup
 	@tools/make-deb
 

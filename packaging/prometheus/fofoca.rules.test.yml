@@ -1,4 +1,5 @@
-# promtool test rules fofoca.rules.test.yml: each alert fires for its fault, and none does while all is well.
+# Checks that each alert fires for its fault, and that none fires in a healthy cluster.
+# Run with: promtool test rules fofoca.rules.test.yml
 rule_files: [fofoca.rules.yml]
 evaluation_interval: 1m
 tests:

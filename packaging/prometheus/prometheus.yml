@@ -1,4 +1,4 @@
-# Copy what you need of it; every node is a target, for each tells its own numbers.
+# An example scrape configuration. List every node as a target, because each node reports only its own metrics.
 global:
   scrape_interval: 15s
 rule_files: [fofoca.rules.yml]

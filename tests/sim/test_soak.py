@@ -20,7 +20,7 @@ def test_a_soak_goes_on_where_it_stopped(tmp_path: Path) -> None:
     before = file.read_text()
     file.write_text(before + '{"run": {"se')
     second = soak("--seeds", "3", "--file", str(file))
-    assert second.stdout == "3 worlds from seed 0 on: none broke a promise\n", second.stderr
+    assert second.stdout == "3 simulations from seed 0: none violated an invariant\n", second.stderr
     assert file.read_text().startswith(before)
     assert len(file.read_text().splitlines()) == 3
 

@@ -1,6 +1,6 @@
-# Traefik in front of Fofoca's request doors: a file for its file provider. This host's address must be in
-# `door.front_ends` of the nodes. A platform writes a router and its `site-...` middleware for each site that visitors may
-# create by their first request; all others are found by their host names alone.
+# Traefik as a reverse proxy for Fofoca's gateways. Load this file with Traefik's file provider, and add this host's
+# address to `door.front_ends` on the nodes. Generate a router and a `site-...` middleware for each site that should be
+# created on its first request. The gateway looks up all other sites by host name.
 
 http:
   routers:
@@ -15,7 +15,7 @@ http:
       service: doors
 
   middlewares:
-    # The door believes what comes from here, so whatever a visitor sends in its words goes first.
+    # The gateway trusts this proxy's headers, so first remove any gateway headers that the client sent.
     visitors:
       headers:
         customRequestHeaders:
@@ -35,7 +35,7 @@ http:
           X-Fofoca-Token: ""
           X-Fofoca-Door: ""
           Forwarded: ""
-    next-door:                                  # a node that is away; what reached a door is not sent again
+    next-door:                                  # fail over from an unreachable node; a delivered request is not retried
       retry: { attempts: 3 }
     site-shimoo:
       headers:
@@ -57,4 +57,4 @@ http:
     doors:
       forwardingTimeouts:
         dialTimeout: 2s
-        responseHeaderTimeout: 120s             # longer than door.hold_s and door.answer_timeout_s together
+        responseHeaderTimeout: 120s             # must exceed door.hold_s + door.answer_timeout_s
