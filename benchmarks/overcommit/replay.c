@@ -1,5 +1,8 @@
-/* Uses a core as a recorded machine did: burns CPU time, and not wall-clock time, so that busy neighbours change nothing.
-   replay SERIES LINE BEGIN STEP_MS MILLI: line LINE of SERIES has a percentage for each step since BEGIN (unix time). */
+/* Replays a recorded CPU load. It consumes a target amount of CPU time, not wall-clock time, so contention does not
+ * reduce its demand.
+ *
+ * Usage: replay SERIES LINE BEGIN STEP_MS MILLI
+ * Line LINE of the file SERIES has one percentage of MILLI millicores for each step since the Unix time BEGIN. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <time.h>

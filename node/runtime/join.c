@@ -1,33 +1,36 @@
-/* Stands between LXC's programs and the C library: makes a container's command its process 1, opens low ports and ping to
- * all its users, and has the right processes join the control groups made for them.
+/* An LD_PRELOAD library for LXC's programs. It makes the container's command PID 1, allows all users in the
+ * container to bind low ports and to ping, and moves processes into the cgroups that the supervisor created.
  *
  *   LD_PRELOAD=join.so [FOFOCA_FIRST=1] lxc-execute ...
  *   LD_PRELOAD=join.so FOFOCA_GROUPS=FILE:... FOFOCA_MONITOR=FILE:... FOFOCA_READY=PIPE FOFOCA_MADE=FD lxc-execute ...
  *   LD_PRELOAD=join.so FOFOCA_GROUPS=[FILE:...] [FOFOCA_WORKDIR=PATH] [FOFOCA_OWNER=UID] lxc-attach ...
- *                                                              also reports why a command cannot be executed
- *   LD_PRELOAD=join.so FOFOCA_GROUPS=? lxc-execute             ends with 2: it can be loaded into that
+ *       Also prints a clear error if the command cannot be executed.
+ *   LD_PRELOAD=join.so FOFOCA_GROUPS=? lxc-execute
+ *       Exits with code 2 if the library can be loaded.
  *
- * lxc-execute's first process is an init that forks for the command, which so is process 2; programs that supervise others
- * refuse that (s6-overlay, systemd). With FOFOCA_FIRST, `fork` tells this init that it is the child already. `lxc-start`
- * would do without an init, too, but tells nobody how the command ended.
+ * lxc-execute starts an init process that forks the command, so the command is PID 2. Process supervisors such as
+ * s6-overlay and systemd refuse to run that way. With FOFOCA_FIRST, `fork` returns 0 in this init without forking.
+ * `lxc-start` also needs no init, but it does not report the command's exit code.
  *
- * With control groups of version 1, LXC makes, searches and removes three groups in each of some ten hierarchies, and
- * moves itself twice: more work than all else that it does for a short container. So the supervisor makes the groups
- * (supervise.c), and four calls of LXC's are answered here:
+ * With cgroup v1, LXC creates, scans and removes three groups in each of about ten hierarchies, and moves itself
+ * twice. For a short-lived container, that costs more than all its other work. The supervisor therefore creates the
+ * groups (supervise_groups.c), and this library intercepts four calls:
  *
- *   faccessat   no hierarchy is LXC's to write to, as where none was delegated to it: it leaves them alone
- *   unshare     the container's first process joins its groups before it gets its first namespace of its own, with a
- *               write that waits for no other process (`tasks`, where LXC has `cgroup.procs`)
- *   setns       so does what enters a container
- *   clearenv    all is set up, and the command is next: the supervisor is told
+ *   faccessat   Reports every hierarchy as not writable, so LXC leaves the cgroups alone.
+ *   unshare     The container's first process joins its groups before it unshares its first namespace. It writes
+ *               to `tasks`, which does not wait for other processes, whereas LXC uses `cgroup.procs`.
+ *   setns       A process that enters a container joins the groups in the same way.
+ *   clearenv    Setup is complete and the command is about to run, so the supervisor is notified.
  *
- * All that waits until FD says that the groups are made. Nothing runs outside of them: LXC refuses to start where it
- * finds them made, as it does without this library; and a first process that has not joined ends before its command.
- * FILEs are opened while this is still the host's root. LXC clears the environment for commands; hooks get none of this.
- * Built and asked for by node/runtime/lxc/joining.py.
+ * The library first waits until FD signals that the groups exist. No command can run outside its groups: without
+ * this library LXC refuses to start because the groups exist, and with it a first process that has not joined exits
+ * before it runs the command. The FILEs are opened while the process is still root on the host. LXC clears the
+ * environment for commands, and hooks do not inherit these variables. node/runtime/lxc/joining.py builds and
+ * configures the library.
  *
- * LXC makes these calls at the same places from 5.0.0 to 6.0.6; 7.0 knows no version 1. Its own setting for the first of
- * them, `lxc.cgroup.use`, is read from /etc/lxc/lxc.conf alone, and so holds for all containers of the host. */
+ * LXC 5.0.0 to 6.0.6 make these calls at the same points, and 7.0 does not support cgroup v1. LXC's own setting
+ * `lxc.cgroup.use` could replace the faccessat override, but it is read only from /etc/lxc/lxc.conf and would affect
+ * every container on the host. */
 #define _GNU_SOURCE
 #include <asm/ioctls.h>
 #include <dlfcn.h>
@@ -46,13 +49,14 @@
 
 enum { GROUPS_MAX = 16, USAGE = 2, NOT_JOINED = 126, NOT_EXECUTABLE = 126, NOT_FOUND = 127 };
 
-extern void lxc_container_new(void) __attribute__((weak));   /* there in LXC's own programs alone */
+extern void lxc_container_new(void) __attribute__((weak));   /* defined only in LXC's own programs */
 
 static int groups[GROUPS_MAX], count, joined, enters, first, is_set_up, killed_by, ready = -1;
 static pid_t monitor;
 static const char *workdir, *owner;
 
-static int open_all(const char *list, int *found) { /* who executes itself once more needs the list as it is */
+/* Open a colon-separated list of files. The list is not modified, because lxc-attach needs it after it re-executes. */
+static int open_all(const char *list, int *found) {
     char path[PATH_MAX];
     int opened = 0;
     for (size_t length; *list; list += length + (list[length] == ':')) {
@@ -113,12 +117,12 @@ __attribute__((constructor)) static void begin(void) {
     while (number) close(monitors[--number]);
     enters = !told, workdir = getenv("FOFOCA_WORKDIR");
     if (enters) owner = getenv("FOFOCA_OWNER"), give_pipes_to_owner();
-    if (enters) return;                            /* lxc-attach executes itself once more, and needs them again */
+    if (enters) return;                            /* lxc-attach re-executes itself and needs the variables again */
     if ((ready = open(told, O_WRONLY | O_NONBLOCK | O_CLOEXEC)) < 0) _exit(NOT_JOINED);
     unsetenv("LD_PRELOAD"), unsetenv("FOFOCA_GROUPS"), unsetenv("FOFOCA_MONITOR"), unsetenv("FOFOCA_READY"), unsetenv("FOFOCA_MADE");
 }
 
-static int is_inside(void) { return getpid() != monitor && (ready < 0 || getpid() == 1); }   /* LXC has other helpers */
+static int is_inside(void) { return getpid() != monitor && (ready < 0 || getpid() == 1); }   /* excludes LXC's helpers */
 
 static int join_once(void) {
     if (!count || joined || !is_inside()) return 0;
@@ -133,15 +137,16 @@ int faccessat(int directory, const char *path, int mode, int flags) {
     return -1;
 }
 
-static void set(const char *path, const char *value) {     /* where the kernel has no such thing, it stays as it is */
+/* Set a sysctl. Errors are ignored, because the kernel may not have the setting. */
+static void set(const char *path, const char *value) {
     int fd = open(path, O_WRONLY | O_CLOEXEC);
-    if (fd >= 0 && write(fd, value, strlen(value)) < 0) { /* nor may this one */ }
+    if (fd >= 0 && write(fd, value, strlen(value)) < 0) { /* best effort */ }
     if (fd >= 0) close(fd);
 }
 
 int unshare(int flags) {
     int done = join_once() < 0 ? -1 : syscall(SYS_unshare, flags);
-    if (done == 0 && flags & CLONE_NEWNET && getpid() == 1) {  /* later /proc/sys is read-only */
+    if (done == 0 && flags & CLONE_NEWNET && getpid() == 1) {  /* /proc/sys becomes read-only later */
         set("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
         set("/proc/sys/net/ipv4/ping_group_range", "0 65535");
     }
@@ -163,10 +168,11 @@ pid_t fork(void) {
     return real();
 }
 
-int execvp(const char *name, char *const arguments[]) {    /* LXC's own word for it has a line of its source in it */
+/* Replace LXC's error message for a failed exec, which contains a source location, with a clear one. */
+int execvp(const char *name, char *const arguments[]) {
     static int (*real)(const char *, char *const[]);
     if (!real) real = (int (*)(const char *, char *const[]))dlsym(RTLD_NEXT, "execvp");
-    if (enters && is_set_up && workdir && chdir(workdir) < 0) { /* it is gone, or closed to this user: then in / */ }
+    if (enters && is_set_up && workdir && chdir(workdir) < 0) { /* missing or inaccessible: stay in / */ }
     int done = real(name, arguments), reason = errno;
     if (!enters || !is_set_up) return errno = reason, done;
     if (reason == ENOENT && strchr(name, '/') && access(name, F_OK) == 0)
@@ -176,7 +182,8 @@ int execvp(const char *name, char *const arguments[]) {    /* LXC's own word for
     _exit(reason == ENOENT ? NOT_FOUND : NOT_EXECUTABLE);
 }
 
-pid_t waitpid(pid_t pid, int *status, int how) {   /* lxc-execute says 1 of a process 1 that a signal ended */
+/* Record the signal that killed PID 1, because lxc-execute would only exit with code 1. */
+pid_t waitpid(pid_t pid, int *status, int how) {
     int ending = 0, ended = syscall(SYS_wait4, pid, &ending, how, NULL);
     if (ended > 0 && first && getpid() == monitor) killed_by = WIFSIGNALED(ending) ? WTERMSIG(ending) : 0;
     if (status && ended > 0) *status = ending;

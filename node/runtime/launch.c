@@ -1,21 +1,28 @@
-/* Starts a command as a user of the host, and writes what it says to that user's own files.
+/* Starts a command as a user of the host, and writes its output to that user's files.
  *
- *   launch run FILE                         becomes the user that FILE names, opens the files, executes the command
- *   launch enter FILE COMMAND...            the same user, folder and environment, for another command
- *   launch as UID GID GROUPS COMMAND...     becomes a user of the container's own
- *   launch write UID GID GROUPS JOIN COMMAND...   puts a writer between COMMAND's output and its own, and executes it
- *   launch listen PATH COMMAND...           executes COMMAND, which has a socket with this path
- *   launch keep UID FILE FOLDER...          executes the commands that come by that socket, one after the other, each
- *                                           with nothing left in FOLDERs and of the processes of the one before, nor of
- *                                           what these shared. UID 0: of any user of the container's own; else of this
- *                                           one of the host, who left nothing anywhere else, and `run` reads FILE anew
+ *   launch run FILE
+ *       Switch to the user in FILE, open the input and output files, and execute the command.
+ *   launch enter FILE COMMAND...
+ *       Execute another command with the user, directory and environment in FILE.
+ *   launch as UID GID GROUPS COMMAND...
+ *       Execute COMMAND as a user of the container.
+ *   launch write UID GID GROUPS JOIN COMMAND...
+ *       Execute COMMAND with its output piped through a writer process.
+ *   launch listen PATH COMMAND...
+ *       Execute COMMAND with a socket that listens at PATH.
+ *   launch keep UID FILE DIRECTORY...
+ *       Run the command server of a warm container. It executes the commands from that socket one at a time. After
+ *       each command, it kills all processes, empties the DIRECTORYs and removes System V IPC objects. If UID is 0,
+ *       commands run as users of the container. Otherwise they run as that host user, and `run` rereads FILE for each.
  *
- * `write` runs on the host, outside of the container; `run` inside, as the container's root. What `run` opens it opens
- * as the user, and hands over by SOCKET_FD. The writer is that user too, for good: quotas and file servers see nobody
- * else, and where a file server hangs nothing hangs with it but the writer. `keep` runs inside, as all that it executes,
- * so that they are confined as it is; `listen` runs on the host, as the supervisors do that commands come from
- * (supervise_guest.c).
- * node/runtime/launcher.py builds it and writes FILE: texts ended by NUL, their first letter tells what they are. */
+ * `write` runs on the host. `run` runs inside the container and starts as the container's root. It opens the files
+ * as the user and passes them to the writer over SOCKET_FD. The writer permanently switches to the same user, so
+ * quotas and file servers see only that user, and an unresponsive file server blocks only the writer. `keep` runs
+ * inside the container, so its commands inherit its confinement. `listen` runs on the host, like the supervisors
+ * that send the commands (supervise_guest.c).
+ *
+ * node/runtime/launcher.py builds this program and writes FILE. FILE is a sequence of NUL-terminated strings, and
+ * the first letter of each identifies the field. */
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <errno.h>
@@ -63,7 +70,7 @@ static void tell(const char *format, ...) {
     vsnprintf(text + 8, sizeof text - 10, format, arguments);
     va_end(arguments);
     strcat(text, "\n");
-    if (write(2, text, strlen(text)) < 0) { /* nobody reads it */ }
+    if (write(2, text, strlen(text)) < 0) { /* stderr is closed */ }
 }
 
 static void end(int code, const char *what) {
@@ -75,7 +82,7 @@ static void become(uid_t uid, gid_t gid, const gid_t *groups, int count) {
     if (!has_become(uid, gid, groups, count)) end(NOT_EXECUTED, "can't become the job's user");
 }
 
-/* ---- inside: the user, the files, the command ---- */
+/* ---- inside the container: switch user, open files, execute ---- */
 
 static void read_file(const char *path) {
     char *text = malloc(FILE_BYTES_MAX + 1);
@@ -102,11 +109,12 @@ static void read_file(const char *path) {
     }
 }
 
-static int open_output(const char *path) {         /* not to wait for a pipe's reader */
+/* Open an output file, or exit. O_NONBLOCK avoids waiting for a reader if the path is a FIFO. */
+static int open_output(const char *path) {
     int flags = O_WRONLY | O_CREAT | O_APPEND | O_NOCTTY | O_NONBLOCK | O_CLOEXEC | (self.append ? 0 : O_TRUNC);
     int fd = open(path, flags, 0666);
     for (int turns = FOLDER_WAIT_S * 20; fd < 0 && errno == ENOENT && turns; turns--)
-        usleep(50000), fd = open(path, flags, 0666); /* some make its folder when they know the job's id, which is now */
+        usleep(50000), fd = open(path, flags, 0666); /* some tools create the directory only after submission */
     int own = errno == ENOENT && !strncmp(path, "/tmp/", 5);
     if (fd < 0) tell("can't write the output file %s: %s%s", path, strerror(errno), own ? " (/tmp is the job's own)" : ""), _exit(1);
     fcntl(fd, F_SETFL, O_APPEND);
@@ -119,7 +127,7 @@ static void open_files(void) {
         files[0] = open_output(self.output);
         if (apart) files[1] = open_output(self.errors);
         if (!hand_over(SOCKET_FD, 1 + apart, files)) end(NOT_EXECUTED, "its output has no writer");
-        if (!apart) dup2(1, 2);                    /* one pipe for one file keeps the order */
+        if (!apart) dup2(1, 2);                    /* a single pipe preserves the order of stdout and stderr */
     }
     if (!*self.input) return;
     int input = open(self.input, O_RDONLY | O_NOCTTY);
@@ -127,11 +135,12 @@ static void open_files(void) {
     if (input != 0) dup2(input, 0), close(input);
 }
 
-static void begin_lists(const char *file) {        /* in a kept container they are still those of the one before */
+/* Reset the step list and SLURM_TASK_PID. In a warm container, they still belong to the previous task. */
+static void begin_lists(const char *file) {
     static char number[32];
     char steps[PATH_MAX];
     snprintf(steps, sizeof steps, "%.*s/steps", (int)(strrchr(file, '/') - file), file);
-    if (truncate(steps, 0) < 0) { /* it has none */ }
+    if (truncate(steps, 0) < 0) { /* the job has no step list */ }
     snprintf(number, sizeof number, "SLURM_TASK_PID=%d", getpid());
     for (char **each = self.environment; *each; each++) if (!strncmp(*each, number, 15)) *each = number;
 }
@@ -159,14 +168,14 @@ static int as(char **arguments) {
     gid_t groups[GROUPS_MAX];
     int count = take_groups(arguments[2], groups);
     uid_t uid = strtoul(arguments[0], NULL, 10), gid = strtoul(arguments[1], NULL, 10);
-    if (isatty(1) && fchown(1, uid, -1) < 0) { /* it can write there all the same, but not reopen /dev/stdout */ }
+    if (isatty(1) && fchown(1, uid, -1) < 0) { /* the command can still write, but cannot reopen /dev/stdout */ }
     if (uid) become(uid, gid, groups, count);
     else if (setgroups(count, groups) < 0 || setgid(gid) < 0) end(NOT_EXECUTED, "can't join the job's groups");
     execvp(arguments[3], arguments + 3);
-    return 255;                                    /* as LXC's init says that it could not */
+    return 255;                                    /* the exit code that LXC's init uses for a failed exec */
 }
 
-/* ---- outside: the writer ---- */
+/* ---- on the host: the writer process ---- */
 
 static void start_writer(char **arguments, int link, int *from) {
     gid_t groups[GROUPS_MAX];
@@ -188,23 +197,23 @@ static int with_writer(char **arguments) {
     pid_t child = fork();
     if (child < 0) end(NOT_EXECUTED, "no writer");
     if (child == 0) {
-        if (fork() != 0) _exit(0);                 /* no child of COMMAND's: it goes to the supervisor */
+        if (fork() != 0) _exit(0);                 /* double fork: the writer becomes the supervisor's child */
         close(out[1]), close(err[1]), close(link[1]);
         start_writer(arguments, link[0], (int[]){out[0], err[0]});
     }
     waitpid(child, &status, 0);
-    if (fchown(out[1], uid, -1) < 0 || fchown(err[1], uid, -1) < 0) end(NOT_EXECUTED, "its output");  /* lets it reopen /dev/stdout */
+    if (fchown(out[1], uid, -1) < 0 || fchown(err[1], uid, -1) < 0) end(NOT_EXECUTED, "its output");  /* lets the command reopen /dev/stdout */
     dup2(link[1], SOCKET_FD), dup2(out[1], 1), dup2(err[1], 2);
     execvp(arguments[4], arguments + 4);
     end(NOT_EXECUTED, arguments[4]);
     return NOT_EXECUTED;
 }
 
-/* ---- commands one after the other in one container ---- */
+/* ---- the command server of a warm container ---- */
 
-static struct { int words, variables, size; } asked;        /* what follows: so many texts, each ended by NUL */
+static struct { int words, variables, size; } asked;        /* the header; NUL-terminated strings follow it */
 static char texts[TEXTS_MAX], *found[WORDS_MAX + 2], folder_of_all[PATH_MAX];
-static struct { uid_t uid; const char *file; int orders, removed; } kept;   /* for a user of the host, who is not root here */
+static struct { uid_t uid; const char *file; int orders, removed; } kept;   /* set if commands run as a host user */
 
 static int listen_at(const char *path, char **command) {
     int fd = open_socket(path, bind);
@@ -216,11 +225,12 @@ static int listen_at(const char *path, char **command) {
     return NOT_EXECUTED;
 }
 
-static int is_emptied(int folder) {                /* of a file system in memory; what is mounted in it stays, and is told */
+/* Delete a directory's content and return whether it is now empty. A mount point inside it counts as a failure. */
+static int is_emptied(int folder) {
     DIR *list = folder < 0 ? NULL : fdopendir(folder);
     struct stat top, status;
     int whole = list && fstat(folder, &top) == 0, removed = whole;
-    while (whole && removed) {                     /* until nothing is found: what is removed meanwhile may hide others */
+    while (whole && removed) {                     /* rescan, because readdir can skip entries during deletion */
         removed = 0, rewinddir(list);
         for (struct dirent *entry; whole && (entry = readdir(list));) {
             const char *name = entry->d_name;
@@ -231,7 +241,7 @@ static int is_emptied(int folder) {                /* of a file system in memory
                 int inner = openat(folder, name, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
                 whole = is_emptied(inner) && whole && unlinkat(folder, name, AT_REMOVEDIR) == 0;
             } else if (whole) whole = unlinkat(folder, name, 0) == 0;
-            whole = whole && (!kept.uid || ++kept.removed < REMOVED_MAX);  /* on a disk: the container goes sooner, unseen */
+            whole = whole && (!kept.uid || ++kept.removed < REMOVED_MAX);  /* with many files on disk, discarding the container is faster */
             removed = 1;
         }
     }
@@ -241,7 +251,9 @@ static int is_emptied(int folder) {                /* of a file system in memory
 
 enum shared { MEMORY, SEMAPHORES, QUEUES };
 
-static int is_forgotten(enum shared kind) {        /* what System V has processes share by a number, and outlives them */
+/* Remove all System V IPC objects of one kind, because they outlive their processes. Return whether all were
+ * removed. */
+static int is_forgotten(enum shared kind) {
     static const char *lists[] = {"/proc/sysvipc/shm", "/proc/sysvipc/sem", "/proc/sysvipc/msg"};
     int file = open(lists[kind], O_RDONLY | O_CLOEXEC), size = 0, count, id, whole = 1;
     while (file >= 0 && (count = read(file, texts + size, TEXTS_MAX - 1 - size)) > 0) size += count;
@@ -255,18 +267,20 @@ static int is_forgotten(enum shared kind) {        /* what System V has processe
     return whole;
 }
 
-static int is_as_new(char **folders) {             /* nothing is left of who was here */
+/* Remove the previous command's processes, files and IPC objects. Return whether the container can be reused. */
+static int is_as_new(char **folders) {
     int turns = DEATH_TURNS, whole;
     kept.removed = 0;
-    while (kill(-1, SIGKILL) == 0 && turns--) usleep(DEATH_WAIT_US);     /* all but the container's first process, and this one */
+    while (kill(-1, SIGKILL) == 0 && turns--) usleep(DEATH_WAIT_US);     /* spares only PID 1 and this process */
     for (whole = turns >= 0; whole && *folders; folders++)
         whole = is_emptied(open(*folders, O_RDONLY | O_DIRECTORY | O_CLOEXEC)), chmod(*folders, 01777);
     return whole && is_forgotten(MEMORY) && is_forgotten(SEMAPHORES) && is_forgotten(QUEUES);
 }
 
-static int act_as(uid_t uid) { return !kept.uid || setresuid(-1, uid, -1) == 0; }   /* root here may not touch what is his */
+static int act_as(uid_t uid) { return !kept.uid || setresuid(-1, uid, -1) == 0; }   /* the container's root cannot access the user's files */
 
-static int is_written(int from) {                  /* what `run` reads, also for who enters later; over that of the one before */
+/* Overwrite FILE with the next command's settings. `run` reads it, and so does a later `enter`. */
+static int is_written(int from) {
     int size = 0, count = lseek(kept.orders, 0, SEEK_SET) == 0;
     while (count > 0 && (count = sendfile(kept.orders, from, NULL, FILE_BYTES_MAX)) > 0) size += count;
     return size > 0 && count == 0 && ftruncate(kept.orders, size) == 0;
@@ -282,8 +296,8 @@ static void execute_asked(int *files) {
     *next++ = NULL, environ = next;
     for (int i = 0; i < asked.variables; i++, at += strlen(at) + 1) *next++ = at;
     *next = NULL;
-    if (chdir(folder_of_all) < 0) { /* gone; who came before may also have made it anew */ }
-    if (kept.uid) {                                /* a user's command is `run`: to execute ourselves costs half a millisecond */
+    if (chdir(folder_of_all) < 0) { /* by path, because an earlier command may have deleted or recreated it */ }
+    if (kept.uid) {                                /* call `run` directly, which saves an exec of about 0.5 ms */
         syscall(SYS_close_range, 3, SOCKET_FD - 1, 0), syscall(SYS_close_range, SOCKET_FD + (files[OPENED] >= 0), ~0U, 0);
         _exit(run(kept.file, NULL));
     }
@@ -291,7 +305,8 @@ static void execute_asked(int *files) {
     _exit(LXC_NOT_EXECUTED);
 }
 
-static int is_served(int link, int children, char **folders) {    /* whether the next one may come */
+/* Receive and run one command, then clean up. Return whether the container can accept another command. */
+static int is_served(int link, int children, char **folders) {
     struct signalfd_siginfo info;
     struct pollfd fds[] = {{children, POLLIN, 0}, {link, POLLIN, 0}};
     int files[FILES_MAX] = {-1, -1, -1, -1}, status = 0, code, next;
@@ -305,13 +320,13 @@ static int is_served(int link, int children, char **folders) {    /* whether the
     for (int i = 0; i < FILES_MAX; i++) if (files[i] >= 0) close(files[i]);
     while (child > 0 && waitpid(child, &status, WNOHANG) != child) {
         if (poll(fds, 2, -1) < 0 && errno != EINTR) return 0;
-        if (fds[0].revents && read(children, &info, sizeof info) < 0) { /* it was told already */ }
-        if (fds[1].revents) act_as(kept.uid), kill(-1, SIGKILL), act_as(0), fds[1].fd = -1;    /* nobody minds its limits any more */
+        if (fds[0].revents && read(children, &info, sizeof info) < 0) { /* the signal was already consumed */ }
+        if (fds[1].revents) act_as(kept.uid), kill(-1, SIGKILL), act_as(0), fds[1].fd = -1;    /* the supervisor is gone, so nothing enforces the limits */
     }
     code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
-    next = act_as(kept.uid) && is_as_new(folders) && act_as(0) && child > 0;     /* before the end is told: then the next one comes at once */
+    next = act_as(kept.uid) && is_as_new(folders) && act_as(0) && child > 0;     /* clean up first, because the next command follows the reply immediately */
     if (!next) code |= NOBODY_NEXT;
-    if (child > 0 && send(link, &code, sizeof code, MSG_NOSIGNAL) < 0) { /* who asked was killed, too */ }
+    if (child > 0 && send(link, &code, sizeof code, MSG_NOSIGNAL) < 0) { /* the supervisor was killed too */ }
     return next;
 }
 
@@ -325,7 +340,7 @@ static int keep(char **arguments) {
     kept.uid = strtoul(arguments[0], NULL, 10), kept.file = arguments[1];
     if (kept.uid) unlink(kept.file), kept.orders = open(kept.file, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0400);
     if (!getcwd(folder_of_all, sizeof folder_of_all)) return NOT_EXECUTED;
-    while (going && poll(&next, 1, UNUSED_MS) > 0) {       /* an agent that is away ends nothing that is of no use */
+    while (going && poll(&next, 1, UNUSED_MS) > 0) {       /* exit when idle, in case no agent is running to stop the container */
         int link = accept4(SOCKET_FD, NULL, NULL, SOCK_CLOEXEC);
         going = link >= 0 && is_served(link, children, folders);
         close(link);

@@ -1,18 +1,24 @@
-/* srun for who is inside a job: starts the tasks of a step on this node, and keeps the list of the job's steps.
+/* The `srun` command inside a job. It starts a step's tasks on this node and maintains the job's step table.
  *
- *   srun [OPTION...] COMMAND...      a step on this node alone; whatever is more than that is for the program beside it
- *   srun --part                      tasks of a step that others begin: reads orders, then the tasks' input, from stdin
- *   srun --rank [ORDER...] -- COMMAND...
- *                                    a task that a launcher of MPI programs starts: its rank is what that one says
+ *   srun [OPTION...] COMMAND...
+ *       Run a simple single-node step. All other steps are delegated to fofoca-slurm in the same directory.
+ *   srun --part
+ *       Run this node's tasks of a step that was started elsewhere. Reads directives, then task input, from stdin.
+ *   srun --rank [DIRECTIVE...] -- COMMAND...
+ *       Run one task under an MPI launcher, with the rank that the launcher assigned.
  *   srun --claim OVERLAPS NODES TASKS CPUS GPUS NAME [NODE...]
- *                              a step's place among the others: tells "ID GPUS NODE...", and hears on stdin how it ended
- *   srun --signal STEP NUMBER   a signal to a step that runs
- *   srun --hold                      what runs in an allocation: waits for the end of its keeper
- *   srun --keep                      the keeper: the allocation's exit code comes on stdin
+ *       Reserve resources for a step. Prints "ID GPUS NODE...", then reads the step's result from stdin.
+ *   srun --signal STEP NUMBER
+ *       Send a signal to a running step.
+ *   srun --hold
+ *       The main process of an interactive allocation. Waits until the controller exits.
+ *   srun --keep
+ *       The allocation's controller. Reads the allocation's exit code from stdin.
  *
- * Everything here is the job's own user's, so all that it guards against is his mistakes. Steps take cores of the job's
- * nodes in turns, as Slurm's do, through the file STEPS, which node/runtime/steps.py reads for sacct: one lock for the
- * table, and one for who is next, so that a thousand of them wait without turning. A dead srun's place is free. */
+ * This program runs as the job's user, so it guards only against mistakes and is not a security boundary. As in
+ * Slurm, steps wait for free cores on the job's nodes. They coordinate through the file STEPS, which
+ * node/runtime/steps.py reads for sacct. One lock protects the table. A second lock selects the next step, so only
+ * one waiting step polls, even if thousands wait. If an srun process dies, its resources become free. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -38,23 +44,23 @@
 #define STEPS "/run/job/steps"
 #endif
 #define OTHERS "fofoca-slurm"
-#define OF_LAUNCHER "FOFOCA_MPI_LAUNCHER"           /* set for the launcher of an `srun --mpi`, whose daemons belong to that step */
+#define OF_LAUNCHER "FOFOCA_MPI_LAUNCHER"           /* set for the launcher of `srun --mpi`, whose daemons belong to that step */
 enum { KEPT = 1024, NODES_MAX = 1024, TASKS_MAX = 4096, LOOK_MS = 5, TOGETHER_MS = 300, KEEPER_S = 90, PATH_LENGTH = 4096, ORDERS_MAX = 32 << 20 };
-enum { LIST, NEXT, KEEPER, STEP };                 /* bytes to lock: the table, whose turn it is, an allocation's life, a step's */
+enum { LIST, NEXT, KEEPER, STEP };                 /* lock offsets: the table, the next step, the controller, and one per step */
 
-/* ---- the list of steps ---- */
+/* ---- the step table ---- */
 
-struct step {                                      /* read by node/runtime/steps.py, too */
-    uint32_t id, runs, tasks, cpus;                /* runs: its srun's pid, 0 once it has ended; cpus: on each of its nodes */
+struct step {                                      /* node/runtime/steps.py depends on this layout */
+    uint32_t id, runs, tasks, cpus;                /* srun_pid is 0 after the step finishes; cpus is per node */
     int32_t code, node_count;
     int64_t started_ms, ended_ms, cpu_ms, peak_kb;
     char name[56];
-    uint64_t gpus;                                 /* those of each of its nodes that no other step is to have, a bit each */
+    uint64_t gpus;                                 /* a bit mask of the GPUs that the step reserves on each of its nodes */
     unsigned char nodes[NODES_MAX / 8];
 };
 
 struct list {
-    uint32_t next, told, code, unused;             /* the next id; of an allocation: whether and how it is to end */
+    uint32_t next, told, code, unused;             /* the next step ID; whether an allocation has an exit code, and that code */
     struct step steps[KEPT];
 };
 
@@ -74,7 +80,7 @@ static void tell(const char *format, ...) {
     vsnprintf(text + 6, sizeof text - 8, format, arguments);
     va_end(arguments);
     strcat(text, "\n");
-    if (write(2, text, strlen(text)) < 0) { /* nobody reads it */ }
+    if (write(2, text, strlen(text)) < 0) { /* stderr is closed */ }
 }
 
 static void fail(const char *what) {
@@ -87,30 +93,35 @@ static int number_of(const char *name, int otherwise) {
     return text && atoi(text) > 0 ? atoi(text) : otherwise;
 }
 
-static void open_list(void) {                      /* without it steps have no numbers of their own, and all run at once */
+/* Map the step table. Without it, steps have no unique IDs and do not wait for resources. */
+static void open_list(void) {
     list_file = open(STEPS, O_RDWR | O_CLOEXEC);
     if (list_file < 0 || ftruncate(list_file, sizeof *list) < 0) return;
     list = mmap(NULL, sizeof *list, PROT_READ | PROT_WRITE, MAP_SHARED, list_file, 0);
     if (list == MAP_FAILED) list = NULL;
 }
 
-static void lock(int which, int kind) {            /* they end with their process, however that ends */
+/* Acquire or release a lock. The kernel releases it when the process exits for any reason. */
+static void lock(int which, int kind) {
     struct flock range = {.l_type = kind, .l_whence = SEEK_SET, .l_start = which, .l_len = 1};
     while (fcntl(list_file, F_OFD_SETLKW, &range) < 0 && errno == EINTR) {}
 }
 
-static int is_locked(int which) {                  /* by somebody else */
+/* Return whether another process holds the lock. */
+static int is_locked(int which) {
     struct flock range = {.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = which, .l_len = 1};
     return fcntl(list_file, F_OFD_GETLK, &range) == 0 && range.l_type != F_UNLCK;
 }
 
-static int count_nodes(void) {                     /* of the job, though SLURM_JOB_NUM_NODES may be a step's in it */
+/* Return the job's node count. SLURM_JOB_NUM_NODES is not used, because inside a step it may be the step's count. */
+static int count_nodes(void) {
     int count = 1;
     for (const char *at = getenv("FOFOCA_NODES"); at && *at; at++) count += *at == ',';
     return count < NODES_MAX ? count : NODES_MAX;
 }
 
-static void count_cpus(int *cpus, int nodes) {     /* by SLURM_JOB_CPUS_PER_NODE, such as 4(x3),2 */
+/* Fill in each node's CPU count from SLURM_JOB_CPUS_PER_NODE, such as "4(x3),2". */
+static void count_cpus(int *cpus, int nodes) {
     const char *text = getenv("SLURM_JOB_CPUS_PER_NODE");
     char *next = (char *)(text ? text : "1");
     for (int node = 0, count = 1; node < nodes;) {
@@ -126,8 +137,9 @@ static int is_on(const struct step *step, int node) { return step->nodes[node / 
 
 static uint64_t first_gpus(uint64_t of, int count) { return count > 0 && of ? (of & -of) | first_gpus(of & (of - 1), count - 1) : 0; }
 
-/* Fills in `nodes` and returns whether all that are asked for are free now; `wanted`: these, and no others. `gpus`: those
- * that are free on all of them. */
+/* Select `count` nodes with enough free resources, store them in `nodes`, and return whether enough were found. If
+ * `wanted` is set, only those nodes are considered. `gpus` is narrowed to the GPUs that are free on all selected
+ * nodes. */
 static int choose(int *nodes, int count, int cpus, const int *wanted, int all, int gpu_count, uint64_t *gpus) {
     int whole[NODES_MAX], used[NODES_MAX] = {0}, found = 0;
     uint64_t taken[NODES_MAX] = {0};
@@ -139,7 +151,7 @@ static int choose(int *nodes, int count, int cpus, const int *wanted, int all, i
             if (is_on(step, node)) used[node] += step->cpus, taken[node] |= step->gpus;
     }
     for (int each = 0; found < count && each < (wanted ? count : all); each++) {
-        int node = wanted ? wanted[each] : each, need = cpus < whole[node] ? cpus : whole[node];  /* for more it must be empty */
+        int node = wanted ? wanted[each] : each, need = cpus < whole[node] ? cpus : whole[node];  /* an oversized step needs an idle node */
         if (whole[node] - used[node] < need || __builtin_popcountll(*gpus & ~taken[node]) < gpu_count) continue;
         nodes[found++] = node, *gpus &= ~taken[node];
     }
@@ -158,7 +170,7 @@ static struct step *claim(int *nodes, int count, int tasks, int cpus, const int 
         if (overlaps || choose(nodes, count, cpus, wanted, all, gpu_count, &gpus)) break;
         lock(LIST, F_UNLCK);
     }
-    for (int each = 1; each < KEPT; each++) {      /* the one that ended first */
+    for (int each = 1; each < KEPT; each++) {      /* reuse the slot of the step that finished first */
         struct step *step = &list->steps[each], *best = &list->steps[slot];
         if (!step->runs && (best->runs || step->ended_ms < best->ended_ms)) slot = each;
     }
@@ -179,7 +191,8 @@ static void end_step(struct step *step, int code, int64_t cpu_ms, int64_t peak_k
     lock(LIST, F_UNLCK);
 }
 
-static void take_back(struct step *step) {         /* it never was */
+/* Remove a step from the table, as if it had never been claimed. */
+static void take_back(struct step *step) {
     lock(LIST, F_WRLCK);
     if (list->next == step->id + 1) list->next--;
     memset(step, 0, sizeof *step);
@@ -188,7 +201,7 @@ static void take_back(struct step *step) {         /* it never was */
 
 /* ---- the tasks of this node ---- */
 
-struct task { pid_t pid; int rank, ended, untold, status, fds[2], to[2], input, begun[2]; };       /* fds: its output, to be labelled */
+struct task { pid_t pid; int rank, ended, untold, status, fds[2], to[2], input, begun[2]; };       /* fds: output pipes for --label */
 
 static struct {
     int step, node, tasks, local, label, quiet, kill_on_bad_exit, wait_s, limit_s, first_end, killed, is_part, append, first_local;
@@ -196,7 +209,7 @@ static struct {
     char **command;
     struct task *here;
     int signals;
-    int64_t tell_at_ms;                            /* when tasks that have failed are told of; 0: none has */
+    int64_t tell_at_ms;                            /* when to report failed tasks; 0 if there are none */
 } self = {.input = "all", .output = "all", .errors = ""};
 
 static void set_number(const char *name, int value) {
@@ -205,7 +218,8 @@ static void set_number(const char *name, int value) {
     setenv(name, text, 1);
 }
 
-static void expand(char *path, const char *pattern, struct task *task) {   /* as srun(1) has it; numbers may have a width */
+/* Expand a file name pattern as described in srun(1). Numeric fields accept a width. */
+static void expand(char *path, const char *pattern, struct task *task) {
     char *end = path + PATH_LENGTH - 64, word[64];
     const char *job = getenv("SLURM_JOB_ID"), *array = getenv("SLURM_ARRAY_JOB_ID"), *index = getenv("SLURM_ARRAY_TASK_ID");
     for (; *pattern && path < end; pattern++) {
@@ -238,9 +252,10 @@ static int is_rank(const char *text, int *rank) {
     return *text && !*end;
 }
 
-/* Where a task's output goes: our own, nowhere, or a file; those of one name are one file. */
+/* Return the descriptor for a task's output: srun's own stream, /dev/null or a file. Tasks share a file of the same
+ * name. */
 static int open_output(struct task *task, const char *pattern, int own) {
-    static char names[2 * TASKS_MAX][64];          /* what they begin with tells them apart well enough to truncate once */
+    static char names[2 * TASKS_MAX][64];          /* the last 63 bytes of each path, so that a file is truncated only once */
     static int files[2 * TASKS_MAX], count;
     char path[PATH_LENGTH];
     int rank, flags = O_WRONLY | O_CREAT | O_CLOEXEC | O_APPEND;
@@ -256,7 +271,8 @@ static int open_output(struct task *task, const char *pattern, int own) {
     return fd;
 }
 
-static int open_input(struct task *task) {         /* -1: through a pipe of ours, for there are several readers */
+/* Return the descriptor for a task's input, or -1 if srun must copy its stdin to several tasks through pipes. */
+static int open_input(struct task *task) {
     char path[PATH_LENGTH];
     int rank, alone = self.tasks == 1;
     if (!strcmp(self.input, "all")) return alone ? 0 : -1;
@@ -268,7 +284,8 @@ static int open_input(struct task *task) {         /* -1: through a pipe of ours
     return fd;
 }
 
-static int be_command(void) {                      /* returns only if it can't be run, with the words and the code of there */
+/* Execute the command. On failure, print Slurm's error message and return Slurm's exit code. */
+static int be_command(void) {
     char folder[PATH_LENGTH];
     execvp(self.command[0], self.command);
     int error = errno, is_below = *self.command[0] == '.' && getcwd(folder, sizeof folder);
@@ -292,8 +309,8 @@ static void start(struct task *task, int local) {
     }
     sigset_t none;
     sigemptyset(&none), sigprocmask(SIG_SETMASK, &none, NULL), signal(SIGPIPE, SIG_DFL);
-    prctl(PR_SET_PDEATHSIG, SIGKILL);              /* without its srun a task is nobody's */
-    setsid();                                      /* so that a signal to its group is for all that it starts */
+    prctl(PR_SET_PDEATHSIG, SIGKILL);              /* a task must not outlive its srun */
+    setsid();                                      /* a signal to the process group then reaches the task's children */
     set_number("SLURM_PROCID", task->rank), set_number("SLURM_LOCALID", local), set_number("SLURM_TASK_PID", getpid());
     dup2(input < 0 ? pipes[0][0] : input, 0);
     dup2(self.label ? pipes[1][1] : task->to[0], 1), dup2(self.label ? pipes[2][1] : task->to[1], 2);
@@ -304,11 +321,12 @@ static void start(struct task *task, int local) {
 static void signal_tasks(int number) {
     for (int each = 0; each < self.local; each++) {
         pid_t pid = self.here[each].ended ? 0 : self.here[each].pid;
-        if (pid > 0 && kill(-pid, number) < 0) kill(pid, number);  /* it has no group of its own yet */
+        if (pid > 0 && kill(-pid, number) < 0) kill(pid, number);  /* the task has not called setsid() yet */
     }
 }
 
-static void terminate(void) {                      /* TERM, and KILL two seconds later */
+/* Send SIGTERM to the tasks, and SIGKILL two seconds later. */
+static void terminate(void) {
     if (self.killed++) return;
     signal_tasks(SIGTERM), signal_tasks(SIGCONT), alarm(2);
 }
@@ -322,7 +340,8 @@ static void put(int fd, const char *data, ssize_t count) {
     }
 }
 
-static void copy_labelled(struct task *task, int which) {  /* a line's rank comes before it: "3: text" */
+/* Copy a task's output, and prefix each line with the rank: "3: text". */
+static void copy_labelled(struct task *task, int which) {
     static char text[1 << 16], line[(1 << 16) + 32];
     char label[24];
     ssize_t count = read(task->fds[which], text, sizeof text);
@@ -350,7 +369,8 @@ static void copy_input(void) {
     }
 }
 
-static void tell_alike(struct task *first) {       /* one line for those that ended as it did: "tasks 0-3,7" */
+/* Print one line for all tasks with the same exit status as `first`, such as "tasks 0-3,7". */
+static void tell_alike(struct task *first) {
     char ranks[512];
     int length = 0, count = 0, status = first->status;
     for (struct task *task = first, *end = self.here + self.local; task < end && length < (int)sizeof ranks - 32; task++) {
@@ -382,7 +402,9 @@ static void reap(void) {
         }
 }
 
-static void on_signals(void) {                     /* what comes from outside of the container its tasks got as well */
+/* Handle pending signals. Signals from outside the container are not forwarded, because the tasks also received
+ * them. */
+static void on_signals(void) {
     struct signalfd_siginfo info;
     while (read(self.signals, &info, sizeof info) == sizeof info) {
         if (info.ssi_signo == SIGCHLD) reap();
@@ -394,7 +416,8 @@ static void on_signals(void) {                     /* what comes from outside of
     }
 }
 
-static int is_open(int *ended) {                   /* whether a task runs or still has something to say */
+/* Return the number of tasks that are running or have open output pipes. Set `ended` if all have exited. */
+static int is_open(int *ended) {
     int open_ones = 0;
     *ended = 1;
     for (int each = 0; each < self.local; each++) {
@@ -412,7 +435,8 @@ static void attend(void) {
         fds[0] = (struct pollfd){self.signals, POLLIN, 0};
         fds[1] = (struct pollfd){reads && !ended ? 0 : -1, POLLIN, 0};
         for (int each = 0; each < 2 * self.local; each++) fds[each + 2] = (struct pollfd){self.here[each / 2].fds[each % 2], POLLIN, 0};
-        /* What a task left behind may hold its pipes for ever: once all have ended, a quiet moment is the end of them. */
+        /* A background process can hold a pipe open forever. After all tasks exit, stop when the pipes are idle for
+         * 500 ms. */
         int ready = poll(fds, 2 * self.local + 2, ended ? 500 : self.tell_at_ms ? LOOK_MS : -1);
         if (ready == 0 && ended) break;
         if (self.tell_at_ms && now_ms() >= self.tell_at_ms) tell_ends();
@@ -451,11 +475,11 @@ static int run(const int *ranks) {
     return highest_code();
 }
 
-/* ---- a step of this node's own ---- */
+/* ---- single-node steps ---- */
 
 enum { PASSED = 1000, OTHER, OVERLAP, MPI, EXACT };
 
-static const struct option options[] = {           /* what is not here is for the program beside it */
+static const struct option options[] = {           /* any other option is delegated to fofoca-slurm */
     {"ntasks", 1, 0, 'n'}, {"nodes", 1, 0, 'N'}, {"cpus-per-task", 1, 0, 'c'}, {"label", 0, 0, 'l'}, {"unbuffered", 0, 0, 'u'},
     {"output", 1, 0, 'o'}, {"error", 1, 0, 'e'}, {"input", 1, 0, 'i'}, {"kill-on-bad-exit", 2, 0, 'K'}, {"wait", 1, 0, 'W'},
     {"job-name", 1, 0, 'J'}, {"quiet", 0, 0, 'Q'}, {"chdir", 1, 0, 'D'}, {"open-mode", 1, 0, OTHER}, {"overlap", 2, 0, OVERLAP},
@@ -469,7 +493,8 @@ static const struct option options[] = {           /* what is not here is for th
 static int overlaps, cpus, cpus_said, exact, nodes_asked, mpi_said;
 static const char *step_name;
 
-static int links_mpi(const char *name) {           /* whose tasks have to find each other: the other program's work */
+/* Return whether the program links to libmpi. MPI steps need a launcher, so fofoca-slurm runs them. */
+static int links_mpi(const char *name) {
     static char path[PATH_LENGTH];
     const char *at = strchr(name, '/') || !getenv("PATH") ? "" : getenv("PATH");
     struct stat status;
@@ -489,7 +514,8 @@ static int links_mpi(const char *name) {           /* whose tasks have to find e
     return found;
 }
 
-static int is_simple(int count, char **arguments) {       /* and the options taken */
+/* Parse the options, and return whether this program can run the step without fofoca-slurm. */
+static int is_simple(int count, char **arguments) {
     int verbose = 0, passed = 0;
     opterr = 0, self.tasks = number_of("SLURM_NTASKS", 0), cpus = number_of("SLURM_CPUS_PER_TASK", 1);
     for (int found; (found = getopt_long(count, arguments, "+n:N:c:luo:e:i:K::W:J:QD:sm:I::vXk::Op:A:", options, NULL)) != -1;)
@@ -504,14 +530,14 @@ static int is_simple(int count, char **arguments) {       /* and the options tak
             case 's': case OVERLAP: overlaps = 1; break; case MPI: if (strcmp(optarg, "none")) return 0; mpi_said = 1; break;
             case OTHER: case '?': case ':': return 0;
             case 'v': verbose = 1; break; case EXACT: exact = passed = 1; break;
-            default: passed = 1;                   /* which is the other program's to say */
+            default: passed = 1;                   /* an ignored option; with --verbose, fofoca-slurm reports it */
         }
-    if (!self.tasks && cpus_said && cpus > 0) {    /* as many as have room */
+    if (!self.tasks && cpus_said && cpus > 0) {    /* start as many tasks as fit */
         if (count_nodes() > 1) return 0;
         count_cpus(&self.tasks, 1), self.tasks /= cpus;
     }
     if (!self.tasks) self.tasks = nodes_asked ? nodes_asked : count_nodes();
-    const char *mode = getenv("SLURM_OPEN_MODE");  /* the job's own: what it had written before it was requeued stays */
+    const char *mode = getenv("SLURM_OPEN_MODE");  /* follow the job's mode, to preserve output from before a requeue */
     self.append = mode && *mode == 'a';
     const char *told[] = {"SRUN_EXPORT_ENV", "SLURM_EXPORT_ENV", "SLURM_MPI_TYPE", "SLURM_GPUS_PER_TASK", "SLURM_GPU_BIND", "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS"};
     for (int each = 0; each < 7; each++) {
@@ -523,7 +549,8 @@ static int is_simple(int count, char **arguments) {       /* and the options tak
     return !(verbose && passed) && optind < count && self.tasks > 0 && self.tasks <= TASKS_MAX && cpus > 0;
 }
 
-static void be_other(char **arguments) {           /* the program beside it, which speaks to other nodes */
+/* Execute fofoca-slurm, which can contact other nodes. */
+static void be_other(char **arguments) {
     static char path[PATH_LENGTH], *words[1 << 16];
     ssize_t length = readlink("/proc/self/exe", path, sizeof path - sizeof OTHERS);
     if (length < 0) fail("/proc/self/exe");
@@ -534,7 +561,8 @@ static void be_other(char **arguments) {           /* the program beside it, whi
     fail(errno == ENOENT ? "a step on several nodes, or with this option, needs the nodes' own software" : path);
 }
 
-static void tell_step(void) {                      /* what all its tasks are told alike */
+/* Set the environment variables that all tasks of the step share. */
+static void tell_step(void) {
     set_number("SLURM_STEP_ID", self.step), set_number("SLURM_STEPID", self.step), set_number("SLURM_NODEID", 0);
     set_number("SLURM_STEP_NUM_TASKS", self.tasks), set_number("SLURM_NTASKS", self.tasks), set_number("SLURM_NPROCS", self.tasks);
     set_number("SLURM_STEP_NUM_NODES", 1), set_number("SLURM_NNODES", 1);
@@ -549,7 +577,7 @@ static int run_here(int count, char **arguments) {
     if (!getenv("SLURM_JOB_ID") || !is_simple(count, arguments)) be_other(arguments);
     if (all > 1 && (nodes_asked > 1 || (!nodes_asked && self.tasks > 1))) be_other(arguments);
     open_list();
-    overlaps |= getenv("SLURM_STEP_ID") != NULL;   /* a step within a step has its cores already */
+    overlaps |= getenv("SLURM_STEP_ID") != NULL;   /* a nested step uses its parent's cores */
     self.command = arguments + optind, self.local = self.tasks;
     const char *base = strrchr(self.command[0], '/'), *name = step_name ? step_name : base ? base + 1 : self.command[0];
     struct step *step = list ? claim(&node, 1, self.tasks, self.tasks * cpus, overlaps ? &here : NULL, overlaps, name, 0) : NULL;
@@ -564,22 +592,25 @@ static int run_here(int count, char **arguments) {
     return code;
 }
 
-/* ---- parts of steps that others begin ---- */
+/* ---- local tasks of steps that were started elsewhere ---- */
 
-static int is_of_node(const char *variable) {      /* what differs from node to node, whatever the step's own is */
+/* Return whether a variable is node-specific. The local value then overrides the step's value. */
+static int is_of_node(const char *variable) {
     const char *names[] = {"FOFOCA_", "SLURMD_", "CUDA_VISIBLE", "ROCR_VISIBLE", "HIP_VISIBLE", "ZE_AFFINITY", "HOSTNAME="};
     for (size_t each = 0; each < sizeof names / sizeof *names; each++)
         if (!strncmp(variable, names[each], strlen(names[each]))) return 1;
     return 0;
 }
 
-static void take_node(char *places) {              /* the step's nodes, by their places among the job's */
+/* Find this node's index in the step. `positions` lists the step's nodes as indexes into the job's nodes. */
+static void take_node(char *places) {
     int own = number_of("FOFOCA_NODE_PLACE", 0);
     for (int each = 0; *places; places += *places == ',', each++)
         if ((int)strtol(places, &places, 10) == own) { self.node = each; return; }
 }
 
-static void take_order(char *at) {                 /* its first letter tells what it is */
+/* Apply one directive. Its first letter identifies the field. */
+static void take_order(char *at) {
     switch (*at) {
         case 'V': putenv(at + 1); break; case 'd': self.folder = at + 1; break; case 'i': self.input = at + 1; break;
         case 'o': self.output = at + 1; break; case 'e': self.errors = at + 1; break; case 'a': self.append = 1; break;
@@ -591,7 +622,9 @@ static void take_order(char *at) {                 /* its first letter tells wha
     }
 }
 
-static int read_orders(int *ranks) {               /* texts ended by NUL; W: a word of the command, r: a task of ours */
+/* Read a length line and NUL-terminated directives from stdin. W is a command argument, and r is a local task's
+ * rank. */
+static int read_orders(int *ranks) {
     char size[16] = "", *text;
     int length = 0, words = 0;
     for (int each = 0; each < 15 && read(0, size + each, 1) == 1 && size[each] != '\n'; each++) {}
@@ -620,12 +653,13 @@ static int part(void) {
     return run(ranks);
 }
 
-static int first_of(const char **names) {          /* a number that one of these variables has */
+/* Return the numeric value of the first of these variables that is set, or 0. */
+static int first_of(const char **names) {
     for (; *names; names++) if (getenv(*names)) return atoi(getenv(*names));
     return 0;
 }
 
-static int run_rank(char **orders) {               /* --rank ORDER... -- COMMAND... */
+static int run_rank(char **orders) {               /* --rank DIRECTIVE... -- COMMAND... */
     const char *ranks[] = {"OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", NULL};
     const char *locals[] = {"OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", NULL};
     static char own[16];
@@ -654,7 +688,7 @@ static int hold_claim(int count, char **words) {   /* --claim OVERLAPS NODES TAS
     printf("%u %llu", step->id, (unsigned long long)step->gpus);
     for (int each = 0; each < asked; each++) printf(" %d", nodes[each]);
     putchar('\n'), fflush(stdout);
-    if (scanf("%d %lld %lld", &code, &cpu_ms, &peak_kb) < 1) code = 137;   /* who began it is gone */
+    if (scanf("%d %lld %lld", &code, &cpu_ms, &peak_kb) < 1) code = 137;   /* the calling srun has died */
     end_step(step, code, cpu_ms, peak_kb);
     return 0;
 }

@@ -1,15 +1,24 @@
-/* One container's supervisor: runs its command, keeps its output, ends it when it must end, records how it ended.
+/* The supervisor of one container. It runs the command, stores its output, enforces its deadlines, and records the
+ * result.
  *
- *   supervise DIR COMMAND [ARGUMENT...]     fd 3: told "started"; fd 4: DIR/spec, flocked, held for life
- *   supervise --guest DIR                   the same for DIR/command, in a kept container (supervise_guest.c)
- *   supervise --range DIR ORDERS FIRST COUNT        so many workers of a range (supervise_range.c); fd 0: its tasks
- *   supervise --join GROUP                  joins a control group, and ends: why, supervisor.py's `prewarm_cgroup_move` tells
- *   supervise --native [NAME=VALUE...] COMMAND...   executes it without the calls that supervise_calls.c closes
- *   supervise --closed                      names them, but for those of 32-bit programs
- *   supervise --with NAME=VALUE... COMMAND...       executes it in this environment
+ *   supervise DIR COMMAND [ARGUMENT...]
+ *       Run COMMAND. Writes "started" to fd 3. Fd 4 is DIR/spec, which stays flocked until the supervisor exits.
+ *   supervise --guest DIR
+ *       Run DIR/command as a guest, that is, inside an existing warm container (supervise_guest.c).
+ *   supervise --range DIR CONFIG FIRST COUNT
+ *       Start COUNT workers for a range (supervise_range.c). They read their tasks from fd 0.
+ *   supervise --join GROUP
+ *       Join a cgroup and exit. See `prewarm_cgroup_move` in supervisor.py for the reason.
+ *   supervise --native [NAME=VALUE...] COMMAND...
+ *       Execute COMMAND with the seccomp filter of supervise_calls.c.
+ *   supervise --closed
+ *       List the system calls that this filter blocks. It also blocks all 32-bit calls.
+ *   supervise --with NAME=VALUE... COMMAND...
+ *       Execute COMMAND with additional environment variables.
  *
- * It outlives the agent and needs nobody: limits count in CLOCK_BOOTTIME, which an operator's date and a sleeping
- * laptop don't bend. node/runtime/supervisor.py starts it and documents the files of DIR. No allocation, no library, one poll loop. */
+ * The supervisor keeps running if the agent exits. Deadlines use CLOCK_BOOTTIME, which is not affected by clock
+ * changes and includes time in suspend. The program is a single poll loop that uses static buffers and only libc.
+ * node/runtime/supervisor.py starts it and documents the files in DIR. */
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <errno.h>
@@ -47,23 +56,23 @@ typedef long long int64;
 
 enum phase { STARTING, RUNNING, STOPPING, KILLING };
 
-struct stream {                       /* DIR/stdout holds the head, DIR/stdout.OFFSET the last two tail segments */
+struct stream {                       /* DIR/stdout holds the head, and DIR/stdout.OFFSET the last two tail segments */
     const char *name;
-    int pipe, file, held;             /* held: what it would push out was not read yet, so its writer waits */
-    int64 size, segment_end, tails[2]; /* bytes seen; where the next segment begins; offsets of kept segments */
-    int times;                        /* DIR/times.stdout and so on, one a segment: see log_times.py */
+    int pipe, file, held;             /* paused: more output would evict unread data, so the command must block */
+    int64 size, segment_end, tails[2]; /* total bytes; offset of the next segment; offsets of the stored tail segments */
+    int times;                        /* the current segment's timestamp file, such as DIR/times.stdout (log_times.py) */
     int64 times_left, noted, noted_ms;
 };
 
-static struct {                       /* the orders, as read from DIR/orders */
+static struct {                       /* the settings from DIR/orders */
     int lxc;
     int64 start_timeout_ms, time_limit_ms, grace_ms, log_bytes, owner, stop_signal, warn_signal, warn_ms, warn_whom, writer, native, guest, first, label_fd, terminal, stdin_open;
     char cgroups[CGROUPS_MAX][TEXT_MAX], memory[TEXT_MAX], cpu[TEXT_MAX], join[TEXT_MAX], workdir[TEXT_MAX], label[TEXT_MAX];
-    int64 task_bytes, until_ms, lasting_ms;        /* of a range */
-    char containers[TEXT_MAX], within[TEXT_MAX];   /* where all containers have their directories; the kept one */
+    int64 task_bytes, until_ms, lasting_ms;        /* range workers only */
+    char containers[TEXT_MAX], within[TEXT_MAX];   /* the parent of all container directories; the warm container's name */
     char steps[TEXT_MAX], library[TEXT_MAX], monitor[TEXT_MAX], home[TEXT_MAX], limits[LIMITS_MAX][TEXT_MAX];    /* for join.c */
     int cgroup_count, limit_count, group_count;
-    gid_t groups[GROUPS_MAX];         /* of the owner, his own first; for whose files `writer` is */
+    gid_t groups[GROUPS_MAX];         /* the owner's groups, primary group first; used by the writer process */
 } orders = {.start_timeout_ms = 60000, .grace_ms = 10000, .log_bytes = 1 << 20, .owner = -1, .stop_signal = SIGTERM};
 
 static struct {
@@ -71,8 +80,8 @@ static struct {
     pid_t child;
     int ended, status, timer, signals, ready, oom, oom_above, command, rest_tries, link, notes, cleared, cut_off, peak;
     int64 seek_at, seek_slowly_at, rest_at, deadline, start_by, look_at, started_at, limit_at, warn_at, stop_at, lasts_at, ooms, started_unix_ms;
-    int64 reaped_cpu_ns, reaped_peak;              /* of all children, for who has no control groups */
-    int64 former_ooms, former_kills, former_cpu_ns; /* of who used the container before */
+    int64 reaped_cpu_ns, reaped_peak;              /* usage of all reaped children; the fallback without cgroups */
+    int64 former_ooms, former_kills, former_cpu_ns; /* usage of earlier tasks in the same warm container */
     int warned, told, deaf, alone, suspect, timed_out, lease_expired, shut_down, is_last;
     char error[TEXT_MAX];
     struct stream out, err;
@@ -87,7 +96,8 @@ static int64 now_ms(clockid_t clock) {
     return (int64)t.tv_sec * 1000 + t.tv_nsec / 1000000;
 }
 
-static void fail(const char *format, ...) {       /* the first failure is the reason; what follows from it is not */
+/* Record an error. Only the first is stored, because later errors are usually its consequences. */
+static void fail(const char *format, ...) {
     va_list arguments;
     if (self.error[0]) return;
     va_start(arguments, format);
@@ -108,7 +118,7 @@ static void kill_all(void), on_started(void), start(char **command), supervise(v
 #include "supervise_guest.c"
 #include "supervise_range.c"
 
-/* ---- the life ---- */
+/* ---- lifecycle ---- */
 static void set_deadline(int64 at) {
     struct itimerspec when = {.it_value = {at / 1000, at % 1000 * 1000000}};
     self.deadline = at;
@@ -125,15 +135,19 @@ static void kill_all(void) {
     set_deadline(now_ms(CLOCK_BOOTTIME) + KILL_RETRY_MS);
 }
 
-/* A process 1 that hears the signal ends the others as it sees fit. The kernel spares one that does not: then all get it, as
- * without a container; it stands still while the others have their grace, and ends with them. */
+/* Send the stop signal to every process in the container. Return whether any process received it.
+ *
+ * A PID 1 that handles the signal is responsible for stopping the other processes. The kernel does not deliver the
+ * signal to a PID 1 without a handler. In that case all processes are signalled, as they would be without a
+ * container. PID 1 is suspended during their grace period and is killed afterwards. */
 static int tell_all(void) {
     freeze();
     if (self.deaf) send_signal(SIGSTOP, COMMAND);
     return signal_inside(orders.stop_signal) > 0;
 }
 
-static void tell(void) {                           /* the command may not have begun yet: then again soon */
+/* Send the stop signal. Retry shortly if the command has not started yet. */
+static void tell(void) {
     int64 soon = now_ms(CLOCK_BOOTTIME) + TELL_RETRY_MS;
     if (!self.told) self.deaf = is_deaf(orders.stop_signal);
     if (!self.told) self.told = orders.first && !self.deaf ? send_signal(orders.stop_signal, COMMAND) : tell_all();
@@ -146,13 +160,16 @@ static void warn(int64 now) {
     self.warn_at = self.warned ? 0 : now + TELL_RETRY_MS;
 }
 
-static void set_time_limit(int64 limit_ms) {       /* from its start; 0: none. As in Slurm it is warned once */
+/* The limit counts from the command's start, and 0 means no limit. As in Slurm, the warning is sent only once. */
+static void set_time_limit(int64 limit_ms) {
     self.limit_at = limit_ms > 0 ? self.started_at + limit_ms : 0;
     if (!self.limit_at || !orders.warn_signal || self.warned) self.warn_at = 0;
     else self.warn_at = self.limit_at > orders.warn_ms ? self.limit_at - orders.warn_ms : 1;
 }
 
-static int64 count_ooms(void) {                    /* how often its own limit was met; v1 tells it of any above, too */
+/* Return how often the container hit its own memory limit. Cgroup v1 also reports the OOM events of ancestor groups,
+ * so these are subtracted. */
+static int64 count_ooms(void) {
     int64 more = 0;
     if (self.oom < 0) return self.ooms = orders.memory[0] ? read_number(orders.memory, "memory.events", "oom ") - self.former_ooms : 0;
     if (read(self.oom, &more, sizeof more) > 0) self.ooms += more;
@@ -160,7 +177,9 @@ static int64 count_ooms(void) {                    /* how often its own limit wa
     return self.ooms;
 }
 
-static int64 count_kills(void) {                   /* for want of memory, whosever limit was met; v1 counts them where they were */
+/* Return the number of OOM kills, whichever limit caused them. Cgroup v1 counts a kill only in the victim's own
+ * group. */
+static int64 count_kills(void) {
     char inside[2 * TEXT_MAX];
     if (!orders.memory[0]) return 0;
     if (self.oom < 0) return read_number(orders.memory, "memory.events", "oom_kill ") - self.former_kills;
@@ -169,52 +188,58 @@ static int64 count_kills(void) {                   /* for want of memory, whosev
     return (above > 0 ? above : 0) + (below > 0 ? below : 0) - self.former_kills;
 }
 
-static int look(void) {                            /* LXC waits for ever for an init that was killed during the set-up */
+/* Return whether LXC is stuck. It waits forever if its init was killed during setup. */
+static int look(void) {
     char children[64], text[32];
     snprintf(children, sizeof children, "/proc/%d/task/%d/children", self.child, self.child);
     int empty = orders.cgroup_count && !count_inside() && read_text("", children, text, sizeof text) > 0;
-    int stuck = empty && self.suspect;             /* twice in a row: it may just have ended, and LXC be slow */
+    int stuck = empty && self.suspect;             /* require two checks: LXC may be slow to notice a normal exit */
     self.suspect = empty;
     self.look_at = empty ? now_ms(CLOCK_BOOTTIME) + LOOK_MS : 0;
     return stuck;
 }
 
-static void end_rest(int64 now) {                  /* the command has ended: LXC's init, left alone, ends with its exit code */
+/* Kill the remaining processes after the command exits. LXC's init then exits with the command's exit code. */
+static void end_rest(int64 now) {
     int left = signal_payload(SIGKILL, REST);
-    self.seek_at = 0, self.rest_at = left ? now + KILL_RETRY_MS : 0;  /* once alone, it takes what time a busy host gives it */
+    self.seek_at = 0, self.rest_at = left ? now + KILL_RETRY_MS : 0;  /* no deadline for init alone: the host may be busy */
     if (left && ++self.rest_tries > REST_TRIES) kill_all();
 }
 
-static void seek(int64 now) {                      /* LXC's init may not have forked the command yet, or it ended already */
+/* Open a pidfd for the command. LXC's init may not have forked it yet, or it may already have exited. */
+static void seek(int64 now) {
     int there = signal_payload(0, COMMAND) > 0;
     self.command = there ? (int)syscall(SYS_pidfd_open, meant_last, 0) : -1;
     self.seek_at = self.command >= 0 || !count_inside() ? 0 : now + (now < self.seek_slowly_at ? TELL_RETRY_MS : LOOK_MS);
     if (there || now < self.seek_slowly_at) return;
     int rest = signal_payload(0, REST);
-    if (rest > 0 && rest < count_inside()) end_rest(now);      /* LXC's init is there, and its command is not */
+    if (rest > 0 && rest < count_inside()) end_rest(now);      /* LXC's init is running, but the command has exited */
 }
 
 static void plan(void);
 
 static void on_command_ended(void) {
     close(self.command), self.command = -1;
-    if (self.phase != RUNNING) return;             /* while it is being stopped, the others have their grace, too */
+    if (self.phase != RUNNING) return;             /* during a stop, the other processes keep their grace period */
     end_rest(now_ms(CLOCK_BOOTTIME));
     if (self.phase == RUNNING) plan();
 }
 
-static void open_notes(void) {                     /* what leads to the writer of the user's own files (launch.c) */
+/* Open the pipe to the writer process (launch.c), so that notices reach the user's output file. */
+static void open_notes(void) {
     char path[64];
     if (!orders.label[0] || orders.guest) return;
     snprintf(path, sizeof path, "/proc/%d/fd/%lld", self.child, orders.label_fd);
     self.notes = open(path, O_WRONLY | O_NONBLOCK | O_CLOEXEC);
 }
 
-static void note(const char *text) {               /* in the words that people look for there */
-    if (self.notes >= 0 && write(self.notes, text, strlen(text)) < 0) { /* it is full, and nobody reads it */ }
+/* Write a notice to the job's output. Notices use Slurm's wording, because users search for it. */
+static void note(const char *text) {
+    if (self.notes >= 0 && write(self.notes, text, strlen(text)) < 0) { /* the pipe is full: drop the notice */ }
 }
 
-static void note_ooms(int64 kills) {               /* the last word: the writer ends when nobody can write to it */
+/* Write the final notice and close the pipe. The writer process exits only after all its pipes are closed. */
+static void note_ooms(int64 kills) {
     char text[2 * TEXT_MAX], job[32];
     snprintf(text, sizeof text, "slurmstepd: error: Detected %lld oom_kill event%s in StepId=%s.batch. "
              "Some of the step tasks have been OOM Killed.\n", kills, kills == 1 ? "" : "s",
@@ -247,7 +272,8 @@ static void begin_stop(int64 grace_ms) {
 
 static int64 lease_deadline(void) { return read_number("", "lease", ""); }
 
-static void plan(void) {                           /* while running: the next moment at which to look again */
+/* Set the timer to the earliest pending deadline. Used in the RUNNING phase. */
+static void plan(void) {
     int64 lease = lease_deadline(), at = self.limit_at;
     if (self.look_at && (!at || self.look_at < at)) at = self.look_at;
     if (self.warn_at && (!at || self.warn_at < at)) at = self.warn_at;
@@ -270,7 +296,7 @@ static void on_deadline(void) {
     self.timed_out = self.limit_at && now >= self.limit_at;
     self.lease_expired = !self.timed_out && lease >= 0 && now >= lease;
     if (self.timed_out || self.lease_expired) begin_stop(orders.grace_ms);
-    else {                                         /* the lease was renewed meanwhile, or it is time to warn */
+    else {                                         /* the lease was renewed, or another deadline is due */
         if (self.warn_at && now >= self.warn_at) warn(now);
         if (self.seek_at && now >= self.seek_at) seek(now);
         if (self.rest_at && now >= self.rest_at) end_rest(now);
@@ -284,9 +310,9 @@ static void on_orders(void) {
     int number, whom;
     if (self.phase == RUNNING && read_text("", "signal", text, sizeof text) > 0) {
         if (sscanf(text, "%d %d", &number, &whom) == 2) send_signal(number, whom);
-        unlink("signal");                          /* the agent sees by that that it was sent */
+        unlink("signal");                          /* acknowledges the signal to the agent */
     }
-    if (self.phase == RUNNING && limit_ms >= 0 && unlink("time_limit") == 0) set_time_limit(limit_ms);    /* unless taken back */
+    if (self.phase == RUNNING && limit_ms >= 0 && unlink("time_limit") == 0) set_time_limit(limit_ms);    /* unless the agent withdrew it */
     if (self.phase == RUNNING) plan();
     if (grace_ms >= 0) begin_stop(grace_ms);
 }
@@ -304,12 +330,13 @@ static void on_started(void) {
     set_time_limit(orders.time_limit_ms);
     if (range.at_work) { plan(); return; }
     record_running();
-    if (write(STATUS_FD, "started\n", 8) < 0) { /* the agent is gone: the record will tell the next one */ }
+    if (write(STATUS_FD, "started\n", 8) < 0) { /* the agent has exited; its successor reads DIR/running */ }
     close(STATUS_FD);
     on_orders();
 }
 
-static void on_shutdown(void) {                    /* systemd sends SIGTERM to all that is left; no agent of ours does */
+/* Handle SIGTERM as a host shutdown. systemd sends it to all remaining processes, and the agent never sends it. */
+static void on_shutdown(void) {
     if (self.phase > RUNNING || self.ended) return;
     fail("its host was shut down");
     self.shut_down = 1;
@@ -343,11 +370,11 @@ static void execute(char **command, int out, int err, int report, int made) {
     sigemptyset(&none);
     signal(SIGPIPE, SIG_DFL);
     sigprocmask(SIG_SETMASK, &none, NULL);
-    prctl(PR_SET_PDEATHSIG, SIGKILL);              /* no supervisor, no container: its limits would be nobody's */
+    prctl(PR_SET_PDEATHSIG, SIGKILL);              /* without a supervisor, nothing would enforce the deadlines */
     setsid();
-    umask(022);                                    /* the agent's own lets nobody but root read what a command writes */
+    umask(022);                                    /* the agent's umask would make the command's files readable only by root */
     dup2(out, 1), dup2(orders.terminal ? out : err, 2);
-    if (orders.terminal) dup2(out, 0), ioctl(0, TIOCSCTTY, 0);     /* LXC then gives the command one of the container's own */
+    if (orders.terminal) dup2(out, 0), ioctl(0, TIOCSCTTY, 0);     /* LXC then allocates a terminal inside the container */
     if (orders.library[0]) ask_to_join(made);
     if ((!orders.native || close_calls() == 0) && (!orders.workdir[0] || chdir(orders.workdir) == 0))
         execvp(command[0], command);
@@ -356,7 +383,8 @@ static void execute(char **command, int out, int err, int report, int made) {
     _exit(127);
 }
 
-static void start(char **command) {                /* LXC's program loads its libraries while its groups are made */
+/* Start the command. The cgroups are created while lxc-execute loads its libraries. */
+static void start(char **command) {
     int report[2], made[2], number = 0, out = orders.terminal ? open_terminal(&self.out) : open_stream(&self.out), err = open_stream(&self.err);
     if (orders.stdin_open) open_input();
     if (self.error[0]) return;
@@ -365,7 +393,7 @@ static void start(char **command) {                /* LXC's program loads its li
     if (self.child == 0) execute(command, out, err, report[1], made[0]);
     close(out), close(err), close(report[1]), close(made[0]);
     if (orders.library[0]) make_groups(), watch_memory();
-    if (orders.library[0] && !self.error[0] && write(made[1], "", 1) < 0) { /* it has ended, which is seen soon */ }
+    if (orders.library[0] && !self.error[0] && write(made[1], "", 1) < 0) { /* the child has exited, and is reaped shortly */ }
     close(made[1]);
     if (read(report[0], &number, sizeof number) > 0) fail("cannot run %s: %s", command[0], strerror(number));
     close(report[0]);
@@ -379,7 +407,9 @@ static int64 read_cpu_ns(void) {
     return found < 0 && (found = read_number(orders.cpu, "cpu.stat", "usage_usec ")) > 0 ? found * 1000 : found;
 }
 
-static void count_anew(void) {                     /* v2 keeps the peak of all who used the container; from Linux 6.12 on also one of ours */
+/* Reset the usage counters for the next task in a warm container. Cgroup v2 tracks the peak over the container's
+ * lifetime. Since Linux 6.12, the peak can also be reset per file descriptor. */
+static void count_anew(void) {
     char path[2 * TEXT_MAX];
     self.former_cpu_ns = read_cpu_ns(), self.former_ooms = count_ooms(), self.former_kills = count_kills(), self.ooms = 0;
     write_text(orders.memory, "memory.max_usage_in_bytes", "0");
@@ -395,7 +425,8 @@ static int64 read_peak(void) {
     return count > 0 ? strtoll(text, NULL, 10) : read_number(orders.memory, "memory.peak", "");
 }
 
-static void leave_terminal(void) {                 /* what was typed there until now was for the agent */
+/* Detach from the terminal, and discard pending keyboard signals, which were meant for the agent. */
+static void leave_terminal(void) {
     struct timespec at_once = {0};
     sigset_t typed;
     setsid(), sigemptyset(&typed), sigaddset(&typed, SIGINT), sigaddset(&typed, SIGQUIT);
@@ -407,9 +438,9 @@ static void prepare(void) {
     sigfillset(&all);
     sigprocmask(SIG_SETMASK, &all, NULL);
     leave_terminal();
-    for (int number = 1; number <= SIGNAL_MAX; number++) signal(number, SIG_DFL);  /* a shell's `&` has the agent ignore some */
+    for (int number = 1; number <= SIGNAL_MAX; number++) signal(number, SIG_DFL);  /* an agent started with `&` ignores some */
     signal(SIGPIPE, SIG_IGN);
-    syscall(SYS_close_range, LOCK_FD + 1, ~0U, 0);  /* whatever the agent's libraries left open */
+    syscall(SYS_close_range, LOCK_FD + 1, ~0U, 0);  /* close descriptors inherited from the agent's libraries */
     fcntl(STATUS_FD, F_SETFD, FD_CLOEXEC), fcntl(LOCK_FD, F_SETFD, FD_CLOEXEC);
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     self.signals = signalfd(-1, &all, SFD_CLOEXEC | SFD_NONBLOCK);
@@ -423,7 +454,8 @@ static void take_up(void) {
     else if (orders.lxc && (self.ready = open("ready", O_RDONLY | O_NONBLOCK | O_CLOEXEC)) < 0) fail("no ready pipe");
 }
 
-static void join(void) {                           /* while the command begins: the kernel may let it wait */
+/* Move the supervisor to its cgroup. The kernel can block this call, so it overlaps with the command's startup. */
+static void join(void) {
     if (orders.join[0] && !write_text(orders.join, "cgroup.procs", "0")) fail("cannot join %s", orders.join);
 }
 
@@ -445,11 +477,12 @@ static void supervise(void) {
         if (fds[0].revents) on_signal();
         if (self.lasts_at && left_ms <= 0 && !self.ended) leave_range();
     }
-    struct pollfd ready = {self.ready, POLLIN, 0};  /* set up and ended between two looks */
+    struct pollfd ready = {self.ready, POLLIN, 0};  /* the container may have started and exited between two polls */
     if (self.phase == STARTING && poll(&ready, 1, 0) > 0 && is_ready()) on_started();
 }
 
-static void clear(void) {                          /* everything inside is dead when this returns */
+/* Kill all processes in the container and wait for them to exit. */
+static void clear(void) {
     if (!orders.lxc) while (reap(WNOHANG) >= 0) kill_descendants(), reap(0);
     for (int turn = 0; orders.cgroup_count && count_inside() && turn < BUSY_RETRIES; turn++) {
         signal_inside(SIGKILL);
@@ -457,34 +490,35 @@ static void clear(void) {                          /* everything inside is dead 
     }
 }
 
-static int finish(void) {                          /* whether it is written down */
+/* Clean up and record the result. Return whether the result was recorded. */
+static int finish(void) {
     int64 peak = read_peak(), cpu_ns = read_cpu_ns();
     int64 ended_unix_ms = now_ms(CLOCK_REALTIME);
     if (peak < 0) peak = read_number(orders.memory, "memory.max_usage_in_bytes", "");
     if (cpu_ns >= 0) cpu_ns -= self.former_cpu_ns;
     int64 kills = count_kills(), ooms = count_ooms();
     int own = ooms > 0 && (kills > 0 || self.oom >= 0);
-    note_ooms(kills > 0 ? kills : own ? ooms : 0); /* v1's counters are gone with their group */
+    note_ooms(kills > 0 ? kills : own ? ooms : 0); /* v1 counters disappear with their cgroup */
     if (!self.cleared) clear();
     drain_rest(&self.out), drain_rest(&self.err), keep_steps();
     if (peak < 0) peak = self.reaped_peak;
     if (cpu_ns < 0) cpu_ns = self.reaped_cpu_ns;
     int exit_code = WIFEXITED(self.status) ? WEXITSTATUS(self.status) : 128 + WTERMSIG(self.status);
     if (self.phase == KILLING && orders.lxc && (exit_code == 1 || self.alone || WIFSIGNALED(self.status)))
-        exit_code = 128 + (self.alone ? orders.stop_signal : SIGKILL);  /* lxc-execute says 1; SIGPIPE where it was still talking */
+        exit_code = 128 + (self.alone ? orders.stop_signal : SIGKILL);  /* lxc-execute exits with 1, or dies of SIGPIPE */
     if (!self.error[0] && !self.started_unix_ms) fail("%s before its command ran", orders.lxc ? "lxc-execute ended" : "ended");
     if (!self.error[0] && orders.lxc && WIFSIGNALED(self.status) && self.phase != KILLING && !(orders.guest && killed_all())) {
         if (orders.guest) fail("the container that it shared has ended");
         else fail("lxc-execute was killed by signal %d, and the container with it", WTERMSIG(self.status));
-        exit_code = -1;                            /* the command's own is not known: it did not fail, it was lost */
+        exit_code = -1;                            /* the exit code is unknown, so the attempt counts as lost, not failed */
     }
-    if (self.shut_down) exit_code = -1;            /* whatever it said, its work was not done */
+    if (self.shut_down) exit_code = -1;            /* the task was interrupted, whatever its exit code */
     snprintf(buffer, sizeof buffer, "exit_code %d\noom_killed %d\nkilled_for_others %d\ntimed_out %d\nlease_expired %d\nmemory_peak_bytes %lld\ncpu_ns %lld\n"
              "started_unix_ms %lld\nended_unix_ms %lld\nstdout_bytes %lld\nstderr_bytes %lld\nerror %s\n", exit_code, own,
              kills > 0 && !own, self.timed_out, self.lease_expired, peak, cpu_ns, self.started_unix_ms, ended_unix_ms, self.out.size, self.err.size,
              self.error);
     if (range.at_work) return write_down(range.has_directory ? "wrote" : "ended", buffer);
-    record(".exit", "exit", buffer);               /* its place on the disk is reserved */
+    record(".exit", "exit", buffer);               /* disk space for this file was preallocated */
     remove_groups();
     return 1;
 }
@@ -495,7 +529,7 @@ int main(int count, char **arguments) {
     int native = count > 2 && !strcmp(arguments[1], "--native");
     if (native || (count > 2 && !strcmp(arguments[1], "--with"))) {
         for (arguments += 2; *arguments && strchr(*arguments, '='); arguments++) putenv(*arguments);
-        const char *library = getenv("LD_PRELOAD"); /* a missing one would be passed over, and no group joined */
+        const char *library = getenv("LD_PRELOAD"); /* the loader ignores a missing library, so no cgroup would be joined */
         int whole = *arguments && (!library || access(library, R_OK) == 0) && (!native || close_calls() == 0);
         if (whole) execvp(*arguments, arguments);
         perror(*arguments ? *arguments : "no command");

@@ -1,13 +1,13 @@
-/* Part of supervise.c: calls that nothing in a container makes, closed before LXC itself starts.
+/* Part of supervise.c: a seccomp filter that is installed before LXC starts.
  *
- * Those of 32-bit programs, for LXC's filter can't tell their sockets apart, and few ever look at that part of the kernel.
- * And of those that LXC's filter denies (lxc/seccomp.py) the ones that LXC does not need either: it takes some
- * milliseconds to put its filter together anew for each container, and this one is at hand. */
+ * It blocks all 32-bit system calls, because LXC's filter cannot distinguish their socket calls and that kernel code
+ * gets little review. It also blocks the calls on the deny list (lxc/seccomp.py) that LXC itself does not need. LXC
+ * compiles its filter for each container, which takes milliseconds, while this filter needs no compilation. */
 
 #if defined(__x86_64__)
 #define CALL(name) {#name, SYS_##name}
 enum { LOAD = 0x20, IF_EQUAL = 0x15, IF_AT_LEAST = 0x35, RETURN = 0x06, NUMBER = 0, ARCHITECTURE = 4,
-       OTHERS_FROM = 0x40000000, ALLOW = 0x7FFF0000, REFUSE = 0x00050000 };   /* x32 has numbers of its own */
+       OTHERS_FROM = 0x40000000, ALLOW = 0x7FFF0000, REFUSE = 0x00050000 };   /* x32 has separate call numbers */
 static const struct { const char *name; int number; } closed[] = {
     CALL(acct), CALL(add_key), CALL(adjtimex), CALL(clock_adjtime), CALL(clock_settime), CALL(delete_module),
     CALL(fanotify_init), CALL(finit_module), CALL(get_mempolicy), CALL(init_module), CALL(ioperm), CALL(iopl),
@@ -21,7 +21,8 @@ static void tell_closed(void) {
     for (int i = 0; i < CLOSED; i++) puts(closed[i].name);
 }
 
-static int close_calls(void) {                     /* 0, or -1 and errno */
+/* Install the filter. Return 0, or -1 with errno set. */
+static int close_calls(void) {
     static struct { unsigned short code; unsigned char if_so, if_not; unsigned value; } rules[CLOSED + 7] = {
         {LOAD, 0, 0, ARCHITECTURE}, {IF_EQUAL, 0, CLOSED + 4, 0xC000003E},
         {LOAD, 0, 0, NUMBER}, {IF_AT_LEAST, CLOSED + 2, 0, OTHERS_FROM}};

@@ -1,4 +1,4 @@
-/* Part of supervise.c: small files, and the orders that it reads from one. */
+/* Part of supervise.c: helpers for small files, and the parser for the settings file. */
 
 static int read_text(const char *directory, const char *name, char *text, int size) {
     char path[2 * TEXT_MAX];
@@ -26,11 +26,12 @@ static int64 read_number(const char *directory, const char *name, const char *ke
     return strtoll(at + strlen(key), NULL, 10);
 }
 
-static void record(const char *hidden, const char *name, const char *text) {   /* over what is there; it appears whole */
+/* Write a file atomically: overwrite the file `hidden` in place, then rename it to `name`. */
+static void record(const char *hidden, const char *name, const char *text) {
     int fd = open(hidden, O_WRONLY | O_CREAT | O_CLOEXEC, 0600), length = strlen(text);
     int whole = fd >= 0 && write(fd, text, length) == length && ftruncate(fd, length) == 0;
     if (fd >= 0) close(fd);
-    if (whole && rename(hidden, name) < 0) { /* the agent finds none, and does without it */ }
+    if (whole && rename(hidden, name) < 0) { /* the agent tolerates a missing file */ }
 }
 
 static void record_supervisor(void) {

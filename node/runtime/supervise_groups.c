@@ -1,4 +1,4 @@
-/* Part of supervise.c: the control groups of a container, where LXC is spared that work (join.c says why). */
+/* Part of supervise.c: creates a container's cgroups when LXC does not. join.c explains why. */
 
 static int make_group(const char *parent, const char *name, char *path) {
     snprintf(path, 2 * TEXT_MAX, "%s%s%s", parent, *name ? "/" : "", name);
@@ -7,7 +7,8 @@ static int make_group(const char *parent, const char *name, char *path) {
     return 0;
 }
 
-static void set_limit(char *file) {                /* "FILE VALUE", read back: none is passed over in silence */
+/* Apply a limit given as "FILE VALUE". The value is read back to detect limits that the kernel silently changes. */
+static void set_limit(char *file) {
     char found[TEXT_MAX], *value = strchr(file, ' '), *name = strrchr(file, '/');
     int length = value ? strlen(value + 1) : 0;
     if (!value || !name) return;
@@ -17,9 +18,10 @@ static void set_limit(char *file) {                /* "FILE VALUE", read back: n
         fail("%s is %s after writing %s", name + 1, found, value);
 }
 
-static void make_groups(void) {                    /* one that its own first process gets, below each that has limits */
+/* Create the cgroups and set their limits. The container's first process joins a leaf below each limited group. */
+static void make_groups(void) {
     char path[2 * TEXT_MAX], parent[2 * TEXT_MAX];
-    umask(022);                                    /* the container's root, a nobody here, passes them to reach its own */
+    umask(022);                                    /* the container's root is unprivileged on the host, and must traverse these */
     for (int i = 0; i < orders.cgroup_count; i++)
         if (!make_group(orders.cgroups[i], "", path) || !make_group(orders.cgroups[i], "payload", parent)
             || !make_group(parent, "lxc", path)) return;
@@ -27,7 +29,8 @@ static void make_groups(void) {                    /* one that its own first pro
     for (int i = 0; i < orders.limit_count; i++) set_limit(orders.limits[i]);
 }
 
-static int watch_oom(const char *group) {          /* v1 counts nothing, and tells; v2 keeps count */
+/* Return an eventfd for the group's OOM events, or -1. Only cgroup v1 needs it, because v2 has counters. */
+static int watch_oom(const char *group) {
     char path[2 * TEXT_MAX], text[64];
     snprintf(path, sizeof path, "%s/memory.oom_control", group);
     int control = orders.memory[0] ? open(path, O_RDONLY | O_CLOEXEC) : -1, told = -1;
@@ -38,13 +41,15 @@ static int watch_oom(const char *group) {          /* v1 counts nothing, and tel
     return told;
 }
 
-static void watch_memory(void) {                   /* its own limit, and what it has together with others */
+/* Watch for OOM events of the container's own limit and of the parent group's shared limit. */
+static void watch_memory(void) {
     char above[2 * TEXT_MAX];
     snprintf(above, sizeof above, "%s/..", orders.memory);
     self.oom_above = watch_oom(above), self.oom = watch_oom(orders.memory);
 }
 
-static void remove_groups(void) {                  /* what is still in use is the agent's to remove */
+/* Remove the cgroups. The agent later removes any that are still busy. */
+static void remove_groups(void) {
     static const char *names[] = {"payload/lxc", "payload", "monitor", ""};
     char path[2 * TEXT_MAX];
     for (int i = 0; orders.library[0] && i < orders.cgroup_count; i++)
@@ -54,15 +59,19 @@ static void remove_groups(void) {                  /* what is still in use is th
         }
 }
 
-static const char *joined_by(const char *top) {    /* `tasks` where there is one: that waits for nobody */
+/* Return the name of the file for joining a cgroup. Prefer `tasks`, because writing to it avoids a global kernel
+ * lock. */
+static const char *joined_by(const char *top) {
     char path[2 * TEXT_MAX];
     snprintf(path, sizeof path, "%s", top);
-    char *name = strrchr(path, '/');               /* a group that is not there yet has the files of the one above */
+    char *name = strrchr(path, '/');               /* the group may not exist yet, so check its parent */
     if (name) snprintf(name, path + sizeof path - name, "/tasks");
     return name && access(path, F_OK) == 0 ? "tasks" : "cgroup.procs";
 }
 
-static void ask_to_join(int made) {                /* by the environment of LXC's program; `made`: says that they are there */
+/* Set the environment variables that configure join.c in lxc-execute. The pipe `made` signals that the cgroups
+ * exist. */
+static void ask_to_join(int made) {
     static char groups[LIST_MAX], monitors[LIST_MAX], top_of_home[TEXT_MAX], number[16];
     int length = 0;
     for (int i = 0; i < orders.cgroup_count; i++) {
@@ -76,10 +85,12 @@ static void ask_to_join(int made) {                /* by the environment of LXC'
     setenv("FOFOCA_MONITOR", monitors, 1), setenv("FOFOCA_READY", "ready", 1);
 }
 
-static int is_ready(void) {                        /* LXC's hook opens the pipe; join.c writes to it, and holds it all the time */
+/* Return whether the container's setup is complete. LXC's hook signals this by opening the pipe. join.c holds the
+ * pipe open from the start, and writes a byte instead. */
+static int is_ready(void) {
     char byte;
     if (!orders.library[0]) return 1;
     int count = read(self.ready, &byte, 1);
-    if (!count) close(self.ready), self.ready = -1;    /* LXC ended before */
+    if (!count) close(self.ready), self.ready = -1;    /* LXC exited during setup */
     return count > 0;
 }

@@ -1,12 +1,12 @@
-/* Part of supervise.c: commands that come from a file, and run in a container that is kept for others, where launch.c's
- * `keep` executes them. */
+/* Part of supervise.c: runs a command as a guest in a warm container that is reused for several tasks. The
+ * supervisor reads the command from a file and sends it to the command server, `launch keep` (launch.c). */
 
-static struct {                                    /* DIR/command, as launcher.py writes it */
+static struct {                                    /* the content of DIR/command, which launcher.py writes */
     struct head { int words, variables, size; } head;
     char texts[GUEST_BYTES];
     int has_session, session;
 } asked;
-static char keeper[64];                            /* the socket; by a descriptor, for its path may be too long for one */
+static char keeper[64];                            /* a path through /proc/self/fd, because the real path may exceed sun_path */
 
 static void read_command(void) {
     int file = open("command", O_RDONLY | O_CLOEXEC);
@@ -22,7 +22,8 @@ static void add_variable(const char *text) {
     asked.head.size += size, asked.head.variables++;
 }
 
-static char **words_asked(void) {                  /* and its variables are ours from now on */
+/* Return the requested command's argv, and replace this process's environment with the command's. */
+static char **words_asked(void) {
     static char *words[GUEST_BYTES];
     char **next = words, *at = asked.texts;
     for (int i = 0; i < asked.head.words; i++, at += strlen(at) + 1) *next++ = at;
@@ -38,29 +39,34 @@ static void find_keeper(void) {
     snprintf(keeper, sizeof keeper, "/proc/self/fd/%d/kept", open(path, O_PATH | O_CLOEXEC));
 }
 
-static void hang_up(void) {                        /* `keep` kills what is left; nobody can tell how it ended */
+/* Close the connection. The server then kills the remaining processes, and the exit code is unknown. */
+static void hang_up(void) {
     if (self.link >= 0) close(self.link);
     self.link = -1, self.ended = 1, self.status = SIGKILL;
 }
 
-static void on_told(void) {                        /* its exit code, as a shell would tell it, once all of it is cleared away */
+/* Receive the exit code (128 + N for signal N). The server sends it after it has cleaned up the container. */
+static void on_told(void) {
     int code, told = recv(self.link, &code, sizeof code, MSG_WAITALL) == sizeof code;
-    if (!told || code & NOBODY_NEXT) self.is_last = 1, unlink(keeper);     /* the agent looks for it */
+    if (!told || code & NOBODY_NEXT) self.is_last = 1, unlink(keeper);     /* the agent checks whether the socket exists */
     hang_up();
     if (told) self.cleared = 1, self.status = (code & 0xff) << 8;
     else self.cut_off = 1;
 }
 
-static int killed_all(void) {                      /* and the container with it, whose own supervisor soon says how it ended */
+/* Return whether the whole warm container was killed by SIGKILL. Waits for the container's own supervisor to record
+ * its result. */
+static int killed_all(void) {
     char path[TEXT_MAX], text[1024] = "";
     snprintf(path, sizeof path, "%s", keeper), *strrchr(path, '/') = 0;
     for (int turn = 0; self.cut_off && read_text(path, "exit", text, sizeof text) <= 0 && turn < END_TURNS; turn++) usleep(BUSY_WAIT_US);
     return !strncmp(text, "exit_code 137\n", 14) && strstr(text, "\nerror \n");
 }
 
-static int writer = -1;                            /* the socket of the one that serves all tasks of a worker in turn */
+static int writer = -1;                            /* the socket to the writer process, which serves all tasks of a worker */
 
-static void write_as_owner(int tasks) {            /* with no other file of ours: it outlives us */
+/* Run the writer process. It closes all inherited descriptors, because it can outlive the supervisor. */
+static void write_as_owner(int tasks) {
     sigset_t none;
     dup2(tasks, 0), syscall(SYS_close_range, 1, ~0U, 0);
     sigemptyset(&none), sigprocmask(SIG_SETMASK, &none, NULL), setsid();
@@ -73,11 +79,13 @@ static void write_as_owner(int tasks) {            /* with no other file of ours
     }
 }
 
-static void leave_writer(void) {                   /* it ends when it has written all that it got */
+/* Disconnect from the writer process, which exits after it has written all pending output. */
+static void leave_writer(void) {
     if (writer >= 0) close(writer), writer = -1;
 }
 
-static int is_taken(int *ends) {                   /* by the writer, or by a new one: its user may have killed it */
+/* Pass the descriptors to the writer process. Start a new one if necessary, because the user can kill it. */
+static int is_taken(int *ends) {
     int pair[2];
     if (writer >= 0 && hand_over(writer, HANDED_MAX, ends)) return 1;
     leave_writer();
@@ -87,23 +95,26 @@ static int is_taken(int *ends) {                   /* by the writer, or by a new
     return hand_over(writer, HANDED_MAX, ends);
 }
 
-static int has_writer(int *files) {                /* between its output and us, as `launch write` is before LXC's program */
+/* Insert the writer process between the command's output and the supervisor, as `launch write` does for LXC. */
+static int has_writer(int *files) {
     int out[2], err[2], link[2];
     if (pipe2(out, O_CLOEXEC) < 0 || pipe2(err, O_CLOEXEC) < 0 || socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, link) < 0) return 0;
     int ends[HANDED_MAX] = {link[0], out[0], err[0], files[OUTPUT], files[ERRORS]}, taken = is_taken(ends);
     for (int i = 0; i < HANDED_MAX; i++) close(ends[i]);
     files[OUTPUT] = out[1], files[ERRORS] = err[1], files[OPENED] = link[1];
-    return taken && fchown(out[1], orders.owner, -1) == 0 && fchown(err[1], orders.owner, -1) == 0;   /* lets it reopen /dev/stdout */
+    return taken && fchown(out[1], orders.owner, -1) == 0 && fchown(err[1], orders.owner, -1) == 0;   /* lets the command reopen /dev/stdout */
 }
 
-static int session_with(const char *more, int size) {      /* what `run` reads, and what a task has of its own behind it */
+/* Return a memfd with the input for `launch run`, followed by the task's own entries. */
+static int session_with(const char *more, int size) {
     int file = syscall(SYS_memfd_create, "session", 1);    /* MFD_CLOEXEC */
     for (off_t at = 0; file >= 0 && sendfile(file, asked.session, &at, GUEST_BYTES) > 0;) {}
     if (file < 0 || write(file, more, size) != size || lseek(file, 0, SEEK_SET) < 0) fail("no memory for its session");
     return file;
 }
 
-static void begin_within(const char *more, int size) {     /* its output comes to us */
+/* Start the command in the warm container, with its output piped to this supervisor. */
+static void begin_within(const char *more, int size) {
     int files[FILES_MAX] = {open_stream(&self.out), open_stream(&self.err), asked.has_session ? session_with(more, size) : -1, -1};
     int count = !asked.has_session ? SESSION : orders.writer ? FILES_MAX : OPENED;
     char path[64];
@@ -117,7 +128,8 @@ static void begin_within(const char *more, int size) {     /* its output comes t
     if (!self.error[0]) on_started();
 }
 
-static void keep_steps(void) {                     /* the next one in its container begins a list of its own */
+/* Copy the list of Slurm steps to the task's directory, because the container's next task resets the list. */
+static void keep_steps(void) {
     struct stat status;
     int list = orders.steps[0] ? open(orders.steps, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC) : -1;
     int any = list >= 0 && fstat(list, &status) == 0 && status.st_size > 0;

@@ -1,18 +1,23 @@
-/* Part of supervise.c: signals to everything inside, or to some of it, and standing still meanwhile. */
+/* Part of supervise.c: signals and freezes the processes in a container. */
 
-/* everything inside; the command, alone; what `srun` started; what the command did; all but process 1. The command is what
- * LXC's init started first, or process 1 itself. */
+/* The targets of a signal. The command is the first child of LXC's init, or PID 1 itself.
+ *   ALL       every process in the container
+ *   COMMAND   only the command
+ *   STEPS     the processes that `srun` started
+ *   STARTED   the processes that the command started
+ *   REST      every process except PID 1 */
 enum whom { ALL, COMMAND, STEPS, STARTED, REST };
 
-static int meant_last;                             /* the last process that a signal was meant for */
+static int meant_last;                             /* the most recent process that matched a signal's target */
 
-static int is_in_step(int pid) {                   /* below an `srun`, which passes on what it gets itself */
+/* Return whether the process is a descendant of `srun`. `srun` itself is excluded, because it forwards its signals. */
+static int is_in_step(int pid) {
     char path[64], text[512];
     for (int depth = 0; depth < STEP_DEPTH_MAX && pid > 1; depth++) {
         snprintf(path, sizeof path, "/proc/%d/stat", pid);
         char *end = read_text("", path, text, sizeof text) > 0 ? strrchr(text, ')') : NULL;
         if (depth && end && (end[1] = 0, strstr(text, " (srun)"))) return 1;
-        pid = end ? atoi(end + 4) : 0;             /* after ") S " comes the parent */
+        pid = end ? atoi(end + 4) : 0;             /* the parent's PID follows ") S " */
     }
     return 0;
 }
@@ -24,23 +29,24 @@ static int is_meant(int pid, int number, enum whom whom) {
     snprintf(path, sizeof path, "/proc/%d/status", pid);
     if (read_text("", path, text, sizeof text) < 0 || !(at = strstr(text, "NSpid:"))) return whom == ALL && !orders.guest;
     if ((at = strtok(at, "\n"))) found = sscanf(at + 6, "%d %d %d", &outside, &inside, &deeper);
-    if (orders.guest && (pid == orders.guest || (found == 2 && inside == 1))) return 0;    /* others come after it */
+    if (orders.guest && (pid == orders.guest || (found == 2 && inside == 1))) return 0;    /* spare the server and init, which later tasks need */
     if (orders.guest && whom != ALL && whom != REST) {
         int is_command = (at = strstr(text, "PPid:")) && atoi(at + 5) == orders.guest;
         if (is_command || whom == COMMAND) return is_command && whom == COMMAND;
     }
     int command = orders.first ? 1 : 2;
-    if (orders.first && inside == 1 && strstr(text, "Name:\tlxc-execute\n")) return 0;    /* about to become it */
+    if (orders.first && inside == 1 && strstr(text, "Name:\tlxc-execute\n")) return 0;    /* it has not executed the command yet */
     if (whom == COMMAND) return found == 2 && inside == command;
     if (whom == REST) return found != 2 || inside != 1;
     if (whom == STARTED) return inside > command;
     if (whom == STEPS) return inside > command && is_in_step(pid);
     if (orders.first && found == 2 && inside == 1) return 1;
-    char *last = strrchr(at, '\t');                /* not LXC's own init: that would cut the grace short */
+    char *last = strrchr(at, '\t');                /* exclude LXC's init, whose exit would cut the grace period short */
     return found < 2 || !last || atoi(last) != 1;
 }
 
-static int signal_tree(const char *path, int number, enum whom whom, int depth) {   /* how many processes it reached */
+/* Signal the matching processes in a cgroup and its descendants. Return the number of processes signalled. */
+static int signal_tree(const char *path, int number, enum whom whom, int depth) {
     char file[2 * TEXT_MAX];
     int reached = 0;
     snprintf(file, sizeof file, "%s/cgroup.procs", path);
@@ -64,11 +70,12 @@ static int signal_payload(int number, enum whom whom) {
     return orders.cgroup_count ? signal_tree(payload, number, whom, 0) : 0;
 }
 
-static int send_signal(int number, enum whom whom) {       /* what is frozen stays so, and gets it when it goes on */
+/* Send a signal without thawing. Frozen processes receive it when they resume. */
+static int send_signal(int number, enum whom whom) {
     if (!orders.lxc) return kill(whom == COMMAND ? self.child : -self.child, number) == 0;
     int reached = signal_payload(number, whom);
     if (reached || whom != STEPS) return reached;
-    signal_payload(number, STARTED);               /* it uses no `srun`; that nothing runs just now is no reason to wait */
+    signal_payload(number, STARTED);               /* the job has no steps; succeed even if the command has no children */
     return signal_payload(0, COMMAND);
 }
 
@@ -87,7 +94,8 @@ static int is_frozen(const char *group) {
         || read_number(group, "payload/cgroup.events", "frozen ") == 1;
 }
 
-static void freeze(void) {                         /* so that nothing is born while a signal goes round; `thaw` follows */
+/* Freeze the container, so that no process can fork while a signal is being sent. The caller must thaw it. */
+static void freeze(void) {
     for (int i = 0; i < orders.cgroup_count; i++) {
         const char *group = orders.cgroups[i];
         if (!write_text(group, "payload/freezer.state", "FROZEN") && !write_text(group, "payload/cgroup.freeze", "1")) continue;
@@ -96,21 +104,23 @@ static void freeze(void) {                         /* so that nothing is born wh
     }
 }
 
-static void kill_descendants(void) {               /* of a bare process: orphans come to us, the subreaper */
+/* Kill the children of a task without a container. The supervisor is a subreaper, so this includes orphans. */
+static void kill_descendants(void) {
     char path[64], list[4096], *rest = NULL;
     snprintf(path, sizeof path, "/proc/self/task/%d/children", getpid());
     read_text("", path, list, sizeof list);
-    if ((rest = strrchr(list, ' '))) *rest = 0;    /* what follows may be half a number */
+    if ((rest = strrchr(list, ' '))) *rest = 0;    /* the last number may be truncated */
     for (char *word = strtok_r(list, " ", &rest); word; word = strtok_r(NULL, " ", &rest))
         if (atoi(word) > 0) kill(atoi(word), SIGKILL);
 }
 
-static int is_deaf(int number) {                   /* process 1, to a signal that would end any other process */
+/* Return whether the command is PID 1 and has no handler for the signal, so that the kernel would discard it. */
+static int is_deaf(int number) {
     char path[64], text[2048], *at;
     if (!orders.first || !signal_payload(0, COMMAND)) return 0;
     snprintf(path, sizeof path, "/proc/%d/status", meant_last);
     if (read_text("", path, text, sizeof text) < 0) return 0;
-    unsigned long long heard = 0;                  /* caught, ignored, or blocked to be waited for */
+    unsigned long long heard = 0;                  /* signals that are caught, ignored or blocked */
     static const char *const sets[] = {"SigBlk:", "SigIgn:", "SigCgt:"};
     for (int i = 0; i < 3; i++) if ((at = strstr(text, sets[i]))) heard |= strtoull(at + 7, NULL, 16);
     return !(heard >> (number - 1) & 1);
@@ -123,6 +133,6 @@ static int signal_inside(int number) {
     for (int i = 0; number == SIGKILL && !orders.guest && i < orders.cgroup_count; i++)
         killed |= write_text(orders.cgroups[i], "payload/cgroup.kill", "1");
     if (!killed) reached += signal_payload(number, ALL);
-    thaw();                                        /* only now: what is frozen bears no child that would miss the signal */
+    thaw();                                        /* thaw last, so that no new child misses the signal */
     return reached;
 }

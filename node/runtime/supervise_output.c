@@ -1,7 +1,8 @@
-/* Part of supervise.c: what the command writes. A head and a sliding tail are kept, so that a flood costs no more disk
- * than the orders allow. */
+/* Part of supervise.c: stores the command's output. Only the head and a sliding tail are stored, so disk usage never
+ * exceeds the configured limit. */
 
-static int open_part(struct stream *stream, const char *kind) {    /* of the segment that begins last */
+/* Create the newest segment's data file or, with the prefix "times.", its timestamp file. */
+static int open_part(struct stream *stream, const char *kind) {
     char path[64];
     if (stream->tails[1]) snprintf(path, sizeof path, "%s%s.%lld", kind, stream->name, stream->tails[1]);
     else snprintf(path, sizeof path, "%s%s", kind, stream->name);
@@ -26,10 +27,11 @@ static void next_segment(struct stream *stream) {
     stream->file = open_part(stream, "");
 }
 
-static void note_time(struct stream *stream) {     /* of what is written next: one note a second, or 128 bytes */
+/* Record a timestamp for the next output, if a second has passed or 128 bytes were written since the last one. */
+static void note_time(struct stream *stream) {
     int64 now = now_ms(CLOCK_REALTIME), notes[] = {0, self.started_unix_ms, stream->size, now};
     int first = stream->times < 0, head = !stream->tails[1];
-    if (first && head && (!self.started_unix_ms || now < self.started_unix_ms + TIMES_MS)) return;   /* needs no file */
+    if (first && head && (!self.started_unix_ms || now < self.started_unix_ms + TIMES_MS)) return;   /* the start time is precise enough */
     if (!first && stream->size < stream->noted + TIMES_BYTES && now < stream->noted_ms + TIMES_MS) return;
     if (first) stream->times = open_part(stream, "times.");
     int skipped = first && head ? 0 : 2;
@@ -43,12 +45,13 @@ static void keep(struct stream *stream, const char *data, int64 count) {
         note_time(stream);
         int64 part = stream->segment_end - stream->size < count ? stream->segment_end - stream->size : count;
         int64 done = stream->file < 0 ? -1 : write(stream->file, data, part);
-        if (done <= 0) stream->segment_end = stream->size + (done = part);  /* disk full: a gap, then a new segment */
+        if (done <= 0) stream->segment_end = stream->size + (done = part);  /* disk full: leave a gap and start a new segment */
         stream->size += done, data += done, count -= done;
     }
 }
 
-static int64 reader_at(struct stream *stream) {    /* up to where somebody has read this stream; -1: nobody reads it */
+/* Return the offset that a client has read up to, or -1 if no client is reading the stream. */
+static int64 reader_at(struct stream *stream) {
     char path[64], text[64];
     int64 offset = 0, until = 0;
     snprintf(path, sizeof path, "reader.%s", stream->name);
@@ -56,7 +59,8 @@ static int64 reader_at(struct stream *stream) {    /* up to where somebody has r
     return found && now_ms(CLOCK_BOOTTIME) < until ? offset : -1;
 }
 
-static int is_unread(struct stream *stream) {      /* whether somebody reads, and has not yet what would go next */
+/* Return whether an active reader has not yet read the segment that would be deleted next. */
+static int is_unread(struct stream *stream) {
     int64 offset = stream->tails[0] ? reader_at(stream) : -1;
     return offset >= 0 && offset < stream->tails[1];
 }
@@ -73,34 +77,38 @@ static void drain(struct stream *stream, int turns) {
     }
 }
 
-static void drain_rest(struct stream *stream) {    /* its pipe's whole content; for a reader it stays beyond the bound */
+/* Read all remaining output. If a client is reading, this data may exceed the size limit, so that none is lost. */
+static void drain_rest(struct stream *stream) {
     struct pollfd more = {stream->pipe, POLLIN, 0};
     if (reader_at(stream) >= 0) stream->segment_end += PIPE_BYTES_MAX;
     do drain(stream, PIPE_BYTES_MAX / sizeof buffer);
     while (orders.writer && !stream->held && stream->pipe >= 0 && poll(&more, 1, WRITER_MS) > 0);
 }
 
-static int open_stream(struct stream *stream) {    /* returns the command's end */
+/* Create the stream's pipe and return its write end. */
+static int open_stream(struct stream *stream) {
     int ends[2];
     if (pipe2(ends, O_CLOEXEC) < 0) { fail("no pipe: %s", strerror(errno)); return -1; }
     stream->pipe = ends[0], stream->file = stream->times = -1;
     fcntl(ends[0], F_SETFL, O_NONBLOCK);
-    if (orders.owner >= 0 && fchown(ends[1], orders.owner, orders.owner) < 0)  /* lets it reopen /dev/stdout */
+    if (orders.owner >= 0 && fchown(ends[1], orders.owner, orders.owner) < 0)  /* lets the command reopen /dev/stdout */
         fail("cannot give its output to user %lld: %s", orders.owner, strerror(errno));
     return ends[1];
 }
 
-static int open_terminal(struct stream *stream) {  /* returns the command's end */
+/* Create a pseudo-terminal for the stream and return the command's side. */
+static int open_terminal(struct stream *stream) {
     stream->pipe = posix_openpt(O_RDWR | O_NOCTTY | O_NONBLOCK | O_CLOEXEC);
     int end = stream->pipe < 0 || unlockpt(stream->pipe) < 0 ? -1 : open(ptsname(stream->pipe), O_RDWR | O_NOCTTY | O_CLOEXEC);
     struct termios plain, locked = {.c_oflag = OPOST};
     if (end < 0) fail("no terminal: %s", strerror(errno));
-    else if (orders.lxc && tcgetattr(end, &plain) == 0)        /* LXC copies from one that has ended the lines already */
+    else if (orders.lxc && tcgetattr(end, &plain) == 0)        /* the container's own terminal has already translated newlines */
         plain.c_oflag &= ~OPOST, tcsetattr(end, TCSANOW, &plain), ioctl(end, TIOCSLCKTRMIOS, &locked);
     return end;
 }
 
-static void open_input(void) {                     /* ours, which the command inherits: nobody writes to it, nor closes it */
+/* Replace stdin with a pipe that stays open and never has data. The command inherits it. */
+static void open_input(void) {
     int ends[2];
     if (pipe2(ends, O_CLOEXEC) < 0 || dup2(ends[0], 0) < 0 || (orders.owner >= 0 && fchown(0, orders.owner, orders.owner) < 0))
         fail("no pipe for its input: %s", strerror(errno));

@@ -1,16 +1,19 @@
-/* Part of supervise.c: a worker, which supervises the short tasks of a range one after the other, without the agent.
+/* Part of supervise.c: a range worker, which supervises a range's short tasks in sequence without involving the
+ * agent.
  *
- * All workers of a range read its tasks from one open file, so the kernel gives each task to one of them. A task has no
- * directory until it writes, or lasts: then it gets a container's, and its worker is its supervisor and nothing else.
- * node/runtime/range_directory.py documents the files. */
+ * All workers of a range read tasks from one shared file description, so the kernel gives each task to exactly one
+ * worker. A task gets a directory only when it writes output or becomes long-running. A long-running task becomes a
+ * regular container: its worker leaves the range and supervises only that task. node/runtime/range_directory.py
+ * documents the files. */
 
 static struct {
-    int at_work, worker, top, lock, tasks, journal, has_directory;  /* at_work: this process is a worker */
-    int64 place;                                   /* of the task among the range's */
+    int at_work, worker, top, lock, tasks, journal, has_directory;  /* active: this process is a range worker */
+    int64 place;                                   /* the task's position in the range */
     char task[TASK_BYTES], *name;
 } range;
 
-static int write_down(const char *what, const char *more) {    /* whether it is in the journal, whole */
+/* Append a record to the journal. Return whether it was written completely. */
+static int write_down(const char *what, const char *more) {
     char line[2048];
     int length = snprintf(line, sizeof line, "\n%s %d %lld %s", what, range.worker, range.place, more);
     if (length > (int)sizeof line - 3) length = sizeof line - 3;
@@ -24,7 +27,8 @@ static int has_directory(void) {
     return !range.at_work || range.has_directory;
 }
 
-static void leave_range(void) {                    /* its task lasts */
+/* Turn the current, long-running task into a regular container, and leave the range. */
+static void leave_range(void) {
     char path[2 * TEXT_MAX];
     int lock = has_directory() ? open("spec", O_RDONLY | O_CREAT | O_CLOEXEC, 0600) : -1;
     snprintf(path, sizeof path, "%s/%s", orders.containers, range.name);
@@ -39,7 +43,8 @@ static void leave_range(void) {                    /* its task lasts */
     if (lock >= 0) close(lock);
 }
 
-static int take_task(void) {                       /* the agent may cut the file short meanwhile: then its last byte is 0 */
+/* Read the next task. The agent may truncate the file concurrently, in which case the record's last byte is 0. */
+static int take_task(void) {
     int size = orders.task_bytes;
     if (size > TASK_BYTES || now_ms(CLOCK_BOOTTIME) >= orders.until_ms) return 0;
     if (read(range.tasks, range.task, size) != size || range.task[size - 1] != '.') return 0;
@@ -63,7 +68,7 @@ static void work(void) {
         if (self.error[0] && self.child > 0) kill_all();
         if (self.child > 0 || self.phase == RUNNING) supervise();
         if (!finish() || self.error[0] || self.is_last) break;
-        if (self.out.pipe >= 0 || self.err.pipe >= 0) leave_writer();      /* it hangs at this task's file */
+        if (self.out.pipe >= 0 || self.err.pipe >= 0) leave_writer();      /* the writer is blocked on this task's file */
         int own[] = {self.out.pipe, self.out.file, self.out.times, self.err.pipe, self.err.file, self.err.times};
         for (size_t i = 0; i < sizeof own / sizeof *own; i++) if (own[i] >= 0) close(own[i]);
         if (range.at_work && range.has_directory && fchdir(range.top) < 0) break;
@@ -73,7 +78,7 @@ static void work(void) {
 }
 
 static int work_off(const char *directory, const char *file, int first, int count) {
-    for (range.worker = first; count > 1 && fork() != 0;)      /* none is another's child: each ends what is below it */
+    for (range.worker = first; count > 1 && fork() != 0;)      /* workers are siblings, because each kills all its descendants */
         if (++range.worker == first + count) {
             close(STATUS_FD), close(LOCK_FD);
             while (wait(NULL) > 0) {}

@@ -1,4 +1,5 @@
-/* Part of launch.c and supervise.c: the writer, which puts what a job writes into its user's own files, as that user. */
+/* Part of launch.c and supervise.c: the writer process, which runs as the job's user and copies the job's output to
+ * that user's files. */
 
 static int take_groups(const char *text, gid_t *groups) {
     int count = 0;
@@ -7,13 +8,14 @@ static int take_groups(const char *text, gid_t *groups) {
 }
 
 static int has_become(uid_t uid, gid_t gid, const gid_t *groups, int count) {
-    if (getuid() == uid && uid) return 1;          /* an agent without root runs what is its own user's */
+    if (getuid() == uid && uid) return 1;          /* an unprivileged agent runs only its own user's jobs */
     if (setgroups(count, groups) < 0 || setresgid(gid, gid, gid) < 0 || setresuid(uid, uid, uid) < 0) return 0;
     if (uid == 0 || setuid(0) == 0) _exit(126);
     return 1;
 }
 
-static void put(int fd, const char *data, ssize_t count) {   /* -1 and errno: refused */
+/* Write all the data. Afterwards, errno is 0 on success and holds the error otherwise. */
+static void put(int fd, const char *data, ssize_t count) {
     while (count > 0) {
         ssize_t done = write(fd, data, count);
         if (done < 0 && errno == EINTR) continue;
@@ -23,7 +25,8 @@ static void put(int fd, const char *data, ssize_t count) {   /* -1 and errno: re
     errno = 0;
 }
 
-static int receive(int link, int *files, int room, int flags) {    /* whether there is still something to wait for */
+/* Receive up to `capacity` descriptors. Return 1 if nothing has arrived yet and the caller should retry. */
+static int receive(int link, int *files, int room, int flags) {
     char byte = 0, control[CMSG_SPACE(HANDED_MAX * sizeof(int))];
     struct iovec data = {&byte, 1};
     struct msghdr message = {.msg_iov = &data, .msg_iovlen = 1, .msg_control = control, .msg_controllen = CMSG_LEN(room * sizeof(int))};
@@ -43,7 +46,7 @@ static void write_files(int link, int *from, int *back) {
         for (int i = 0; i < 2; i++) {
             if (!fds[i].revents) continue;
             ssize_t count = read(from[i], buffer, sizeof buffer);
-            if (waiting) waiting = receive(link, files, 2, MSG_DONTWAIT); /* what comes after the files were opened belongs there */
+            if (waiting) waiting = receive(link, files, 2, MSG_DONTWAIT); /* the files may have just been opened */
             if (count <= 0) { close(from[i]), from[i] = -1; continue; }
             errno = 0;
             if (files[i] >= 0) put(files[i], buffer, count);
@@ -54,6 +57,6 @@ static void write_files(int link, int *from, int *back) {
         }
         if (waiting && fds[2].revents) waiting = receive(link, files, 2, MSG_DONTWAIT);
     }
-    int own[] = {files[0], files[1], link, back[0], back[1]};      /* a file server has it all before the end is told */
+    int own[] = {files[0], files[1], link, back[0], back[1]};      /* flush to network file systems before the exit is reported */
     for (int i = 0; i < 5; i++) if (own[i] >= 0) close(own[i]);
 }
