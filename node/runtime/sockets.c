@@ -1,8 +1,8 @@
 /* Part of launch.c and supervise.c: Unix sockets and descriptor passing. */
 
-enum { NOBODY_NEXT = 0x100 };                      /* a flag in an exit code: the warm container accepts no more commands */
+enum { NOT_REUSABLE = 0x100 };                      /* a flag in an exit code: the warm container accepts no more commands */
 enum { OUTPUT, ERRORS, SESSION, OPENED, FILES_MAX };        /* the descriptors sent with a command: stdout, stderr and, optionally, the⏎                                                    * input of `launch run` and the socket for the output files that it opens */
-enum { HANDED_MAX = 5 };                           /* per message: the writer's socket, two input pipes and two output pipes */
+enum { PASSED_FDS_MAX = 5 };                           /* per message: the writer's socket, two input pipes and two output pipes */
 
 static int open_socket(const char *path, int (*use)(int, const struct sockaddr *, socklen_t)) {
     struct sockaddr_un address = {.sun_family = AF_UNIX};
@@ -12,8 +12,8 @@ static int open_socket(const char *path, int (*use)(int, const struct sockaddr *
 }
 
 /* Send descriptors over a socket. Return whether they were sent. */
-static int hand_over(int link, int count, int *files) {
-    char byte = count, control[CMSG_SPACE(HANDED_MAX * sizeof(int))] = {0};
+static int send_fds(int link, int count, int *files) {
+    char byte = count, control[CMSG_SPACE(PASSED_FDS_MAX * sizeof(int))] = {0};
     struct iovec data = {&byte, 1};
     struct msghdr message = {.msg_iov = &data, .msg_iovlen = 1, .msg_control = control, .msg_controllen = CMSG_SPACE(count * sizeof(int))};
     struct cmsghdr *header = CMSG_FIRSTHDR(&message);

@@ -43,15 +43,15 @@
 #ifndef STEPS
 #define STEPS "/run/job/steps"
 #endif
-#define OTHERS "fofoca-slurm"
-#define OF_LAUNCHER "FOFOCA_MPI_LAUNCHER"           /* set for the launcher of `srun --mpi`, whose daemons belong to that step */
-enum { KEPT = 1024, NODES_MAX = 1024, TASKS_MAX = 4096, LOOK_MS = 5, TOGETHER_MS = 300, KEEPER_S = 90, PATH_LENGTH = 4096, ORDERS_MAX = 32 << 20 };
-enum { LIST, NEXT, KEEPER, STEP };                 /* lock offsets: the table, the next step, the controller, and one per step */
+#define FULL_SRUN "fofoca-slurm"
+#define LAUNCHER_VARIABLE "FOFOCA_MPI_LAUNCHER"           /* set for the launcher of `srun --mpi`, whose daemons belong to that step */
+enum { STEPS_MAX = 1024, NODES_MAX = 1024, TASKS_MAX = 4096, POLL_MS = 5, REPORT_DELAY_MS = 300, CONTROLLER_TIMEOUT_S = 90, PATH_LENGTH = 4096, DIRECTIVE_BYTES_MAX = 32 << 20 };
+enum { LIST, NEXT, CONTROLLER, STEP };                 /* lock offsets: the table, the next step, the controller, and one per step */
 
 /* ---- the step table ---- */
 
 struct step {                                      /* node/runtime/steps.py depends on this layout */
-    uint32_t id, runs, tasks, cpus;                /* srun_pid is 0 after the step finishes; cpus is per node */
+    uint32_t id, srun_pid, tasks, cpus;                /* srun_pid is 0 after the step finishes; cpus is per node */
     int32_t code, node_count;
     int64_t started_ms, ended_ms, cpu_ms, peak_kb;
     char name[56];
@@ -60,8 +60,8 @@ struct step {                                      /* node/runtime/steps.py depe
 };
 
 struct list {
-    uint32_t next, told, code, unused;             /* the next step ID; whether an allocation has an exit code, and that code */
-    struct step steps[KEPT];
+    uint32_t next, has_code, code, unused;             /* the next step ID; whether an allocation has an exit code, and that code */
+    struct step steps[STEPS_MAX];
 };
 
 static struct list *list;
@@ -73,7 +73,7 @@ static int64_t now_ms(void) {
     return (int64_t)t.tv_sec * 1000 + t.tv_nsec / 1000000;
 }
 
-static void tell(const char *format, ...) {
+static void print_message(const char *format, ...) {
     char text[1024] = "srun: ";
     va_list arguments;
     va_start(arguments, format);
@@ -84,11 +84,11 @@ static void tell(const char *format, ...) {
 }
 
 static void fail(const char *what) {
-    tell("error: %s: %s", what, strerror(errno));
+    print_message("error: %s: %s", what, strerror(errno));
     _exit(1);
 }
 
-static int number_of(const char *name, int otherwise) {
+static int env_number(const char *name, int otherwise) {
     const char *text = getenv(name);
     return text && atoi(text) > 0 ? atoi(text) : otherwise;
 }
@@ -140,19 +140,19 @@ static uint64_t first_gpus(uint64_t of, int count) { return count > 0 && of ? (o
 /* Select `count` nodes with enough free resources, store them in `nodes`, and return whether enough were found. If
  * `wanted` is set, only those nodes are considered. `gpus` is narrowed to the GPUs that are free on all selected
  * nodes. */
-static int choose(int *nodes, int count, int cpus, const int *wanted, int all, int gpu_count, uint64_t *gpus) {
-    int whole[NODES_MAX], used[NODES_MAX] = {0}, found = 0;
+static int choose_nodes(int *nodes, int count, int cpus, const int *wanted, int all, int gpu_count, uint64_t *gpus) {
+    int capacity[NODES_MAX], used[NODES_MAX] = {0}, found = 0;
     uint64_t taken[NODES_MAX] = {0};
-    count_cpus(whole, all);
-    for (int each = 0; each < KEPT; each++) {
+    count_cpus(capacity, all);
+    for (int each = 0; each < STEPS_MAX; each++) {
         struct step *step = &list->steps[each];
-        if (step->runs && !is_locked(STEP + each)) step->runs = 0, step->code = 137, step->ended_ms = now_ms();
-        for (int node = 0; step->runs && node < all; node++)
+        if (step->srun_pid && !is_locked(STEP + each)) step->srun_pid = 0, step->code = 137, step->ended_ms = now_ms();
+        for (int node = 0; step->srun_pid && node < all; node++)
             if (is_on(step, node)) used[node] += step->cpus, taken[node] |= step->gpus;
     }
     for (int each = 0; found < count && each < (wanted ? count : all); each++) {
-        int node = wanted ? wanted[each] : each, need = cpus < whole[node] ? cpus : whole[node];  /* an oversized step needs an idle node */
-        if (whole[node] - used[node] < need || __builtin_popcountll(*gpus & ~taken[node]) < gpu_count) continue;
+        int node = wanted ? wanted[each] : each, need = cpus < capacity[node] ? cpus : capacity[node];  /* an oversized step needs an idle node */
+        if (capacity[node] - used[node] < need || __builtin_popcountll(*gpus & ~taken[node]) < gpu_count) continue;
         nodes[found++] = node, *gpus &= ~taken[node];
     }
     return found == count;
@@ -163,19 +163,19 @@ static struct step *claim(int *nodes, int count, int tasks, int cpus, const int 
     uint64_t gpus;
     static struct step unlisted;
     for (int each = 0; overlaps && each < count; each++) nodes[each] = wanted ? wanted[each] : each;
-    if (overlaps && getenv(OF_LAUNCHER)) return unlisted.id = number_of("SLURM_STEP_ID", 0), &unlisted;
+    if (overlaps && getenv(LAUNCHER_VARIABLE)) return unlisted.id = env_number("SLURM_STEP_ID", 0), &unlisted;
     if (!overlaps) lock(NEXT, F_WRLCK);
-    for (;; usleep(LOOK_MS * 1000)) {
-        lock(LIST, F_WRLCK), gpus = first_gpus(~0ULL, number_of("SLURM_GPUS_ON_NODE", 0));
-        if (overlaps || choose(nodes, count, cpus, wanted, all, gpu_count, &gpus)) break;
+    for (;; usleep(POLL_MS * 1000)) {
+        lock(LIST, F_WRLCK), gpus = first_gpus(~0ULL, env_number("SLURM_GPUS_ON_NODE", 0));
+        if (overlaps || choose_nodes(nodes, count, cpus, wanted, all, gpu_count, &gpus)) break;
         lock(LIST, F_UNLCK);
     }
-    for (int each = 1; each < KEPT; each++) {      /* reuse the slot of the step that finished first */
+    for (int each = 1; each < STEPS_MAX; each++) {      /* reuse the slot of the step that finished first */
         struct step *step = &list->steps[each], *best = &list->steps[slot];
-        if (!step->runs && (best->runs || step->ended_ms < best->ended_ms)) slot = each;
+        if (!step->srun_pid && (best->srun_pid || step->ended_ms < best->ended_ms)) slot = each;
     }
     struct step *step = &list->steps[slot];
-    *step = (struct step){.id = list->next++, .runs = getpid(), .tasks = tasks, .cpus = overlaps ? 0 : cpus, .node_count = count, .started_ms = now_ms(),
+    *step = (struct step){.id = list->next++, .srun_pid = getpid(), .tasks = tasks, .cpus = overlaps ? 0 : cpus, .node_count = count, .started_ms = now_ms(),
         .gpus = overlaps ? 0 : first_gpus(gpus, gpu_count)};
     snprintf(step->name, sizeof step->name, "%s", name);
     for (int each = 0; each < count; each++) step->nodes[nodes[each] / 8] |= 1 << nodes[each] % 8;
@@ -187,12 +187,12 @@ static struct step *claim(int *nodes, int count, int tasks, int cpus, const int 
 static void end_step(struct step *step, int code, int64_t cpu_ms, int64_t peak_kb) {
     if (!step) return;
     lock(LIST, F_WRLCK);
-    step->code = code, step->cpu_ms = cpu_ms, step->peak_kb = peak_kb, step->ended_ms = now_ms(), step->runs = 0;
+    step->code = code, step->cpu_ms = cpu_ms, step->peak_kb = peak_kb, step->ended_ms = now_ms(), step->srun_pid = 0;
     lock(LIST, F_UNLCK);
 }
 
 /* Remove a step from the table, as if it had never been claimed. */
-static void take_back(struct step *step) {
+static void cancel_claim(struct step *step) {
     lock(LIST, F_WRLCK);
     if (list->next == step->id + 1) list->next--;
     memset(step, 0, sizeof *step);
@@ -201,15 +201,15 @@ static void take_back(struct step *step) {
 
 /* ---- the tasks of this node ---- */
 
-struct task { pid_t pid; int rank, ended, untold, status, fds[2], to[2], input, begun[2]; };       /* fds: output pipes for --label */
+struct task { pid_t pid; int rank, ended, unreported, status, fds[2], to[2], input, begun[2]; };       /* fds: output pipes for --label */
 
 static struct {
     int step, node, tasks, local, label, quiet, kill_on_bad_exit, wait_s, limit_s, first_end, killed, is_part, append, first_local;
-    const char *folder, *input, *output, *errors, *node_name;
+    const char *directory, *input, *output, *errors, *node_name;
     char **command;
     struct task *here;
     int signals;
-    int64_t tell_at_ms;                            /* when to report failed tasks; 0 if there are none */
+    int64_t report_at_ms;                            /* when to report failed tasks; 0 if there are none */
 } self = {.input = "all", .output = "all", .errors = ""};
 
 static void set_number(const char *name, int value) {
@@ -285,11 +285,11 @@ static int open_input(struct task *task) {
 }
 
 /* Execute the command. On failure, print Slurm's error message and return Slurm's exit code. */
-static int be_command(void) {
-    char folder[PATH_LENGTH];
+static int exec_command(void) {
+    char directory[PATH_LENGTH];
     execvp(self.command[0], self.command);
-    int error = errno, is_below = *self.command[0] == '.' && getcwd(folder, sizeof folder);
-    dprintf(2, "slurmstepd: error: execve(): %s%s%s: %s\n", is_below ? folder : "", is_below ? "/" : "", self.command[0], strerror(error));
+    int error = errno, is_below = *self.command[0] == '.' && getcwd(directory, sizeof directory);
+    dprintf(2, "slurmstepd: error: execve(): %s%s%s: %s\n", is_below ? directory : "", is_below ? "/" : "", self.command[0], strerror(error));
     return error == ENOENT ? 2 : 13;
 }
 
@@ -299,8 +299,8 @@ static void start(struct task *task, int local) {
     int both = strcmp(self.output, "all") && !*self.errors;
     task->to[0] = open_output(task, self.output, 1);
     task->to[1] = both ? task->to[0] : open_output(task, errors, 2);
-    if (input < 0 && pipe2(pipes[0], O_CLOEXEC) < 0) fail("no pipe");
-    for (int each = 1; self.label && each < 3; each++) if (pipe2(pipes[each], O_CLOEXEC) < 0) fail("no pipe");
+    if (input < 0 && pipe2(pipes[0], O_CLOEXEC) < 0) fail("cannot create a pipe");
+    for (int each = 1; self.label && each < 3; each++) if (pipe2(pipes[each], O_CLOEXEC) < 0) fail("cannot create a pipe");
     task->input = pipes[0][1], task->fds[0] = pipes[1][0], task->fds[1] = pipes[2][0];
     if ((task->pid = fork()) < 0) fail("can't start a task");
     if (task->pid) {
@@ -314,8 +314,8 @@ static void start(struct task *task, int local) {
     set_number("SLURM_PROCID", task->rank), set_number("SLURM_LOCALID", local), set_number("SLURM_TASK_PID", getpid());
     dup2(input < 0 ? pipes[0][0] : input, 0);
     dup2(self.label ? pipes[1][1] : task->to[0], 1), dup2(self.label ? pipes[2][1] : task->to[1], 2);
-    if (self.folder && chdir(self.folder) < 0) tell("error: can't change to %s: %s; going to /tmp instead", self.folder, strerror(errno));
-    _exit(be_command());
+    if (self.directory && chdir(self.directory) < 0) print_message("error: can't change to %s: %s; going to /tmp instead", self.directory, strerror(errno));
+    _exit(exec_command());
 }
 
 static void signal_tasks(int number) {
@@ -331,7 +331,7 @@ static void terminate(void) {
     signal_tasks(SIGTERM), signal_tasks(SIGCONT), alarm(2);
 }
 
-static void put(int fd, const char *data, ssize_t count) {
+static void write_all(int fd, const char *data, ssize_t count) {
     while (count > 0) {
         ssize_t done = write(fd, data, count);
         if (done < 0 && errno == EINTR) continue;
@@ -352,7 +352,7 @@ static void copy_labelled(struct task *task, int which) {
         end = memchr(at, '\n', text + count - at), end = end ? end + 1 : text + count;
         int before = task->begun[which] ? 0 : width;
         memcpy(line, label, before), memcpy(line + before, at, end - at);
-        put(task->to[which], line, before + (end - at));
+        write_all(task->to[which], line, before + (end - at));
         task->begun[which] = end[-1] != '\n';
     }
 }
@@ -364,29 +364,29 @@ static void copy_input(void) {
     for (int each = 0; each < self.local; each++) {
         struct task *task = &self.here[each];
         if (task->input < 0) continue;
-        if (count > 0) put(task->input, text, count);
+        if (count > 0) write_all(task->input, text, count);
         else close(task->input), task->input = -1;
     }
 }
 
 /* Print one line for all tasks with the same exit status as `first`, such as "tasks 0-3,7". */
-static void tell_alike(struct task *first) {
+static void report_same_status(struct task *first) {
     char ranks[512];
     int length = 0, count = 0, status = first->status;
     for (struct task *task = first, *end = self.here + self.local; task < end && length < (int)sizeof ranks - 32; task++) {
-        if (!task->untold || task->status != status) continue;
+        if (!task->unreported || task->status != status) continue;
         int from = task->rank;
-        for (task->untold = 0; task + 1 < end && task[1].untold && task[1].status == status && task[1].rank == task->rank + 1;) (++task)->untold = 0;
+        for (task->unreported = 0; task + 1 < end && task[1].unreported && task[1].status == status && task[1].rank == task->rank + 1;) (++task)->unreported = 0;
         length += sprintf(ranks + length, task->rank > from ? ",%d-%d" : ",%d", from, task->rank), count += task->rank - from + 1;
     }
     const char *tasks = count > 1 ? "tasks" : "task";
-    if (WIFSIGNALED(status)) tell("error: %s: %s %s: %s", self.node_name, tasks, ranks + 1, strsignal(WTERMSIG(status)));
-    else tell("error: %s: %s %s: Exited with exit code %d", self.node_name, tasks, ranks + 1, WEXITSTATUS(status));
+    if (WIFSIGNALED(status)) print_message("error: %s: %s %s: %s", self.node_name, tasks, ranks + 1, strsignal(WTERMSIG(status)));
+    else print_message("error: %s: %s %s: Exited with exit code %d", self.node_name, tasks, ranks + 1, WEXITSTATUS(status));
 }
 
-static void tell_ends(void) {
-    for (int each = 0; each < self.local; each++) if (self.here[each].untold) tell_alike(&self.here[each]);
-    self.tell_at_ms = 0;
+static void report_failures(void) {
+    for (int each = 0; each < self.local; each++) if (self.here[each].unreported) report_same_status(&self.here[each]);
+    self.report_at_ms = 0;
 }
 
 static void reap(void) {
@@ -395,8 +395,8 @@ static void reap(void) {
         for (int each = 0; each < self.local; each++) {
             struct task *task = &self.here[each];
             if (task->pid != pid) continue;
-            task->ended = 1, task->status = status, task->untold = status && !self.quiet;
-            if (task->untold && !self.tell_at_ms) self.tell_at_ms = now_ms() + TOGETHER_MS;
+            task->ended = 1, task->status = status, task->unreported = status && !self.quiet;
+            if (task->unreported && !self.report_at_ms) self.report_at_ms = now_ms() + REPORT_DELAY_MS;
             if (self.kill_on_bad_exit && status) terminate();
             if (!self.first_end++ && self.wait_s && !self.killed) alarm(self.wait_s);
         }
@@ -409,7 +409,7 @@ static void on_signals(void) {
     while (read(self.signals, &info, sizeof info) == sizeof info) {
         if (info.ssi_signo == SIGCHLD) reap();
         else if (info.ssi_signo == SIGALRM && !info.ssi_pid) {
-            if (self.first_end && self.wait_s && !self.killed) tell("First task exited %ds ago", self.wait_s);
+            if (self.first_end && self.wait_s && !self.killed) print_message("First task exited %ds ago", self.wait_s);
             self.killed ? signal_tasks(SIGKILL) : terminate();
         }
         else if (self.is_part || info.ssi_pid || info.ssi_code > 0) signal_tasks(info.ssi_signo);
@@ -417,7 +417,7 @@ static void on_signals(void) {
 }
 
 /* Return the number of tasks that are running or have open output pipes. Set `ended` if all have exited. */
-static int is_open(int *ended) {
+static int count_active(int *ended) {
     int open_ones = 0;
     *ended = 1;
     for (int each = 0; each < self.local; each++) {
@@ -427,19 +427,19 @@ static int is_open(int *ended) {
     return open_ones;
 }
 
-static void attend(void) {
+static void wait_for_tasks(void) {
     struct pollfd *fds = calloc(2 * self.local + 2, sizeof *fds);
     int reads = 0, ended;
     for (int each = 0; each < self.local; each++) reads |= self.here[each].input >= 0;
-    while (is_open(&ended)) {
+    while (count_active(&ended)) {
         fds[0] = (struct pollfd){self.signals, POLLIN, 0};
         fds[1] = (struct pollfd){reads && !ended ? 0 : -1, POLLIN, 0};
         for (int each = 0; each < 2 * self.local; each++) fds[each + 2] = (struct pollfd){self.here[each / 2].fds[each % 2], POLLIN, 0};
         /* A background process can hold a pipe open forever. After all tasks exit, stop when the pipes are idle for
          * 500 ms. */
-        int ready = poll(fds, 2 * self.local + 2, ended ? 500 : self.tell_at_ms ? LOOK_MS : -1);
+        int ready = poll(fds, 2 * self.local + 2, ended ? 500 : self.report_at_ms ? POLL_MS : -1);
         if (ready == 0 && ended) break;
-        if (self.tell_at_ms && now_ms() >= self.tell_at_ms) tell_ends();
+        if (self.report_at_ms && now_ms() >= self.report_at_ms) report_failures();
         if (fds[0].revents) on_signals();
         if (fds[1].revents) {
             copy_input(), reads = 0;
@@ -467,30 +467,30 @@ static int run(const int *ranks) {
     sigprocmask(SIG_BLOCK, &caught, NULL), signal(SIGPIPE, SIG_IGN);
     self.signals = signalfd(-1, &caught, SFD_CLOEXEC | SFD_NONBLOCK);
     self.here = calloc(self.local, sizeof *self.here);
-    if (!self.here || self.signals < 0) fail("can't attend to tasks");
+    if (!self.here || self.signals < 0) fail("cannot monitor the tasks");
     if (self.limit_s) alarm(self.limit_s);
     for (int each = 0; each < self.local; each++)
         self.here[each] = (struct task){.rank = ranks ? ranks[each] : each, .input = -1, .fds = {-1, -1}}, start(&self.here[each], self.first_local + each);
-    attend(), tell_ends();
+    wait_for_tasks(), report_failures();
     return highest_code();
 }
 
 /* ---- single-node steps ---- */
 
-enum { PASSED = 1000, OTHER, OVERLAP, MPI, EXACT };
+enum { IGNORED = 1000, OTHER, OVERLAP, MPI, EXACT };
 
 static const struct option options[] = {           /* any other option is delegated to fofoca-slurm */
     {"ntasks", 1, 0, 'n'}, {"nodes", 1, 0, 'N'}, {"cpus-per-task", 1, 0, 'c'}, {"label", 0, 0, 'l'}, {"unbuffered", 0, 0, 'u'},
     {"output", 1, 0, 'o'}, {"error", 1, 0, 'e'}, {"input", 1, 0, 'i'}, {"kill-on-bad-exit", 2, 0, 'K'}, {"wait", 1, 0, 'W'},
     {"job-name", 1, 0, 'J'}, {"quiet", 0, 0, 'Q'}, {"chdir", 1, 0, 'D'}, {"open-mode", 1, 0, OTHER}, {"overlap", 2, 0, OVERLAP},
-    {"oversubscribe", 0, 0, 's'}, {"exact", 0, 0, EXACT}, {"exclusive", 2, 0, EXACT}, {"mpi", 1, 0, MPI}, {"cpu-bind", 1, 0, PASSED},
-    {"cpu_bind", 1, 0, PASSED}, {"mem-bind", 1, 0, PASSED}, {"hint", 1, 0, PASSED}, {"distribution", 1, 0, 'm'}, {"mem", 1, 0, PASSED},
-    {"mem-per-cpu", 1, 0, PASSED}, {"threads-per-core", 1, 0, PASSED}, {"ntasks-per-core", 1, 0, PASSED},
+    {"oversubscribe", 0, 0, 's'}, {"exact", 0, 0, EXACT}, {"exclusive", 2, 0, EXACT}, {"mpi", 1, 0, MPI}, {"cpu-bind", 1, 0, IGNORED},
+    {"cpu_bind", 1, 0, IGNORED}, {"mem-bind", 1, 0, IGNORED}, {"hint", 1, 0, IGNORED}, {"distribution", 1, 0, 'm'}, {"mem", 1, 0, IGNORED},
+    {"mem-per-cpu", 1, 0, IGNORED}, {"threads-per-core", 1, 0, IGNORED}, {"ntasks-per-core", 1, 0, IGNORED},
     {"immediate", 2, 0, 'I'}, {"verbose", 0, 0, 'v'}, {"disable-status", 0, 0, 'X'}, {"no-kill", 2, 0, 'k'}, {"overcommit", 0, 0, 'O'},
-    {"partition", 1, 0, 'p'}, {"account", 1, 0, 'A'}, {"comment", 1, 0, PASSED}, {0, 0, 0, 0}};
+    {"partition", 1, 0, 'p'}, {"account", 1, 0, 'A'}, {"comment", 1, 0, IGNORED}, {0, 0, 0, 0}};
 
 #define ELF_NAMES_WITHIN (4 << 20)
-static int overlaps, cpus, cpus_said, exact, nodes_asked, mpi_said;
+static int overlaps, cpus, cpus_given, exact, nodes_requested, mpi_given;
 static const char *step_name;
 
 /* Return whether the program links to libmpi. MPI steps need a launcher, so fofoca-slurm runs them. */
@@ -517,73 +517,73 @@ static int links_mpi(const char *name) {
 /* Parse the options, and return whether this program can run the step without fofoca-slurm. */
 static int is_simple(int count, char **arguments) {
     int verbose = 0, passed = 0;
-    opterr = 0, self.tasks = number_of("SLURM_NTASKS", 0), cpus = number_of("SLURM_CPUS_PER_TASK", 1);
+    opterr = 0, self.tasks = env_number("SLURM_NTASKS", 0), cpus = env_number("SLURM_CPUS_PER_TASK", 1);
     for (int found; (found = getopt_long(count, arguments, "+n:N:c:luo:e:i:K::W:J:QD:sm:I::vXk::Op:A:", options, NULL)) != -1;)
         switch (found) {
             case 'n': self.tasks = atoi(optarg); break;
-            case 'N': nodes_asked = atoi(optarg); if (strchr(optarg, '-')) return 0; break;
-            case 'c': cpus = atoi(optarg), cpus_said = exact = 1; break; case 'l': self.label = 1; break;
+            case 'N': nodes_requested = atoi(optarg); if (strchr(optarg, '-')) return 0; break;
+            case 'c': cpus = atoi(optarg), cpus_given = exact = 1; break; case 'l': self.label = 1; break;
             case 'o': self.output = optarg; break; case 'e': self.errors = optarg; break;
             case 'i': self.input = optarg; break; case 'K': self.kill_on_bad_exit = !optarg || atoi(optarg); break;
             case 'W': self.wait_s = atoi(optarg); break; case 'J': step_name = optarg; break;
-            case 'Q': self.quiet = 1; break; case 'D': self.folder = optarg; break;
-            case 's': case OVERLAP: overlaps = 1; break; case MPI: if (strcmp(optarg, "none")) return 0; mpi_said = 1; break;
+            case 'Q': self.quiet = 1; break; case 'D': self.directory = optarg; break;
+            case 's': case OVERLAP: overlaps = 1; break; case MPI: if (strcmp(optarg, "none")) return 0; mpi_given = 1; break;
             case OTHER: case '?': case ':': return 0;
             case 'v': verbose = 1; break; case EXACT: exact = passed = 1; break;
             default: passed = 1;                   /* an ignored option; with --verbose, fofoca-slurm reports it */
         }
-    if (!self.tasks && cpus_said && cpus > 0) {    /* start as many tasks as fit */
+    if (!self.tasks && cpus_given && cpus > 0) {    /* start as many tasks as fit */
         if (count_nodes() > 1) return 0;
         count_cpus(&self.tasks, 1), self.tasks /= cpus;
     }
-    if (!self.tasks) self.tasks = nodes_asked ? nodes_asked : count_nodes();
+    if (!self.tasks) self.tasks = nodes_requested ? nodes_requested : count_nodes();
     const char *mode = getenv("SLURM_OPEN_MODE");  /* follow the job's mode, to preserve output from before a requeue */
     self.append = mode && *mode == 'a';
-    const char *told[] = {"SRUN_EXPORT_ENV", "SLURM_EXPORT_ENV", "SLURM_MPI_TYPE", "SLURM_GPUS_PER_TASK", "SLURM_GPU_BIND", "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS"};
+    const char *variables[] = {"SRUN_EXPORT_ENV", "SLURM_EXPORT_ENV", "SLURM_MPI_TYPE", "SLURM_GPUS_PER_TASK", "SLURM_GPU_BIND", "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS"};
     for (int each = 0; each < 7; each++) {
-        const char *value = getenv(told[each]);
+        const char *value = getenv(variables[each]);
         if (value && strcmp(value, "ALL") && strcmp(value, "none")) return 0;
     }
     for (int each = optind; each < count; each++) if (!strcmp(arguments[each], ":")) return 0;
-    if (self.tasks > 1 && optind < count && !mpi_said && !getenv("SLURM_MPI_TYPE") && links_mpi(arguments[optind])) return 0;
+    if (self.tasks > 1 && optind < count && !mpi_given && !getenv("SLURM_MPI_TYPE") && links_mpi(arguments[optind])) return 0;
     return !(verbose && passed) && optind < count && self.tasks > 0 && self.tasks <= TASKS_MAX && cpus > 0;
 }
 
 /* Execute fofoca-slurm, which can contact other nodes. */
-static void be_other(char **arguments) {
+static void exec_full_srun(char **arguments) {
     static char path[PATH_LENGTH], *words[1 << 16];
-    ssize_t length = readlink("/proc/self/exe", path, sizeof path - sizeof OTHERS);
+    ssize_t length = readlink("/proc/self/exe", path, sizeof path - sizeof FULL_SRUN);
     if (length < 0) fail("/proc/self/exe");
-    path[length] = 0, strcpy(strrchr(path, '/') + 1, OTHERS);
+    path[length] = 0, strcpy(strrchr(path, '/') + 1, FULL_SRUN);
     words[0] = path, words[1] = "srun";
     for (int each = 1; arguments[each] && each < (1 << 16) - 2; each++) words[each + 1] = arguments[each];
     execv(path, words);
-    fail(errno == ENOENT ? "a step on several nodes, or with this option, needs the nodes' own software" : path);
+    fail(errno == ENOENT ? "multi-node steps and this option require a job that runs on the host's file system" : path);
 }
 
 /* Set the environment variables that all tasks of the step share. */
-static void tell_step(void) {
+static void set_step_environment(void) {
     set_number("SLURM_STEP_ID", self.step), set_number("SLURM_STEPID", self.step), set_number("SLURM_NODEID", 0);
     set_number("SLURM_STEP_NUM_TASKS", self.tasks), set_number("SLURM_NTASKS", self.tasks), set_number("SLURM_NPROCS", self.tasks);
     set_number("SLURM_STEP_NUM_NODES", 1), set_number("SLURM_NNODES", 1);
-    if (cpus_said) set_number("SLURM_CPUS_PER_TASK", cpus);
+    if (cpus_given) set_number("SLURM_CPUS_PER_TASK", cpus);
     if (exact) set_number("SLURM_CPUS_ON_NODE", self.tasks * cpus);
     set_number("SLURM_TASKS_PER_NODE", self.tasks), set_number("SLURM_STEP_TASKS_PER_NODE", self.tasks);
     setenv("SLURM_STEP_NODELIST", self.node_name, 1);
 }
 
 static int run_here(int count, char **arguments) {
-    int all = count_nodes(), here = number_of("FOFOCA_NODE_PLACE", 0), node = here;
-    if (!getenv("SLURM_JOB_ID") || !is_simple(count, arguments)) be_other(arguments);
-    if (all > 1 && (nodes_asked > 1 || (!nodes_asked && self.tasks > 1))) be_other(arguments);
+    int all = count_nodes(), here = env_number("FOFOCA_NODE_PLACE", 0), node = here;
+    if (!getenv("SLURM_JOB_ID") || !is_simple(count, arguments)) exec_full_srun(arguments);
+    if (all > 1 && (nodes_requested > 1 || (!nodes_requested && self.tasks > 1))) exec_full_srun(arguments);
     open_list();
     overlaps |= getenv("SLURM_STEP_ID") != NULL;   /* a nested step uses its parent's cores */
     self.command = arguments + optind, self.local = self.tasks;
     const char *base = strrchr(self.command[0], '/'), *name = step_name ? step_name : base ? base + 1 : self.command[0];
     struct step *step = list ? claim(&node, 1, self.tasks, self.tasks * cpus, overlaps ? &here : NULL, overlaps, name, 0) : NULL;
-    if (node != here) take_back(step), be_other(arguments);
+    if (node != here) cancel_claim(step), exec_full_srun(arguments);
     self.step = step ? step->id : 0, self.node_name = getenv("SLURMD_NODENAME") ? getenv("SLURMD_NODENAME") : "localhost";
-    tell_step();
+    set_step_environment();
     int code = run(NULL);
     struct rusage usage;
     getrusage(RUSAGE_CHILDREN, &usage);
@@ -595,7 +595,7 @@ static int run_here(int count, char **arguments) {
 /* ---- local tasks of steps that were started elsewhere ---- */
 
 /* Return whether a variable is node-specific. The local value then overrides the step's value. */
-static int is_of_node(const char *variable) {
+static int is_node_variable(const char *variable) {
     const char *names[] = {"FOFOCA_", "SLURMD_", "CUDA_VISIBLE", "ROCR_VISIBLE", "HIP_VISIBLE", "ZE_AFFINITY", "HOSTNAME="};
     for (size_t each = 0; each < sizeof names / sizeof *names; each++)
         if (!strncmp(variable, names[each], strlen(names[each]))) return 1;
@@ -603,32 +603,32 @@ static int is_of_node(const char *variable) {
 }
 
 /* Find this node's index in the step. `positions` lists the step's nodes as indexes into the job's nodes. */
-static void take_node(char *places) {
-    int own = number_of("FOFOCA_NODE_PLACE", 0);
-    for (int each = 0; *places; places += *places == ',', each++)
-        if ((int)strtol(places, &places, 10) == own) { self.node = each; return; }
+static void find_node_index(char *positions) {
+    int own = env_number("FOFOCA_NODE_PLACE", 0);
+    for (int each = 0; *positions; positions += *positions == ',', each++)
+        if ((int)strtol(positions, &positions, 10) == own) { self.node = each; return; }
 }
 
 /* Apply one directive. Its first letter identifies the field. */
-static void take_order(char *at) {
+static void apply_directive(char *at) {
     switch (*at) {
-        case 'V': putenv(at + 1); break; case 'd': self.folder = at + 1; break; case 'i': self.input = at + 1; break;
+        case 'V': putenv(at + 1); break; case 'd': self.directory = at + 1; break; case 'i': self.input = at + 1; break;
         case 'o': self.output = at + 1; break; case 'e': self.errors = at + 1; break; case 'a': self.append = 1; break;
         case 'l': self.label = 1; break; case 'q': self.quiet = 1; break; case 'k': self.kill_on_bad_exit = 1; break;
         case 'u': umask(strtol(at + 1, NULL, 8)); break; case 'w': self.wait_s = atoi(at + 1); break;
         case 't': self.limit_s = atoi(at + 1); break; case 'n': self.tasks = atoi(at + 1); break;
         case 's': self.step = atoi(at + 1); break; case 'N': self.node = atoi(at + 1); break;
-        case 'm': take_node(at + 1); break;
+        case 'm': find_node_index(at + 1); break;
     }
 }
 
 /* Read a length line and NUL-terminated directives from stdin. W is a command argument, and r is a local task's
  * rank. */
-static int read_orders(int *ranks) {
+static int read_directives(int *ranks) {
     char size[16] = "", *text;
     int length = 0, words = 0;
     for (int each = 0; each < 15 && read(0, size + each, 1) == 1 && size[each] != '\n'; each++) {}
-    if ((length = atoi(size)) <= 0 || length > ORDERS_MAX || !(text = malloc(length + 1))) return 0;
+    if ((length = atoi(size)) <= 0 || length > DIRECTIVE_BYTES_MAX || !(text = malloc(length + 1))) return 0;
     for (ssize_t done = 0, count; done < length; done += count)
         if ((count = read(0, text + done, length - done)) <= 0) return 0;
     text[length] = 0, self.command = calloc(length + 1, sizeof(char *));
@@ -636,57 +636,57 @@ static int read_orders(int *ranks) {
     environ = none, setenv("SLURM_NODEID", "0", 1);
     for (char *at = text; at < text + length; at += strlen(at) + 1) {
         if (*at == 'W') self.command[words++] = at + 1;
-        else if (*at != 'r') take_order(at);
+        else if (*at != 'r') apply_directive(at);
         else if (self.local < TASKS_MAX) ranks[self.local++] = atoi(at + 1);
     }
-    for (; *own; own++) if (is_of_node(*own)) putenv(*own);
+    for (; *own; own++) if (is_node_variable(*own)) putenv(*own);
     self.node_name = getenv("SLURMD_NODENAME") ? getenv("SLURMD_NODENAME") : "localhost";
     set_number("SLURM_NODEID", self.node);
     return words && self.local;
 }
 
-static int part(void) {
+static int run_part(void) {
     static int ranks[TASKS_MAX];
     self.is_part = 1;
     prctl(PR_SET_PDEATHSIG, SIGTERM);
-    if (!read_orders(ranks)) return 2;
+    if (!read_directives(ranks)) return 2;
     return run(ranks);
 }
 
 /* Return the numeric value of the first of these variables that is set, or 0. */
-static int first_of(const char **names) {
+static int first_env_number(const char **names) {
     for (; *names; names++) if (getenv(*names)) return atoi(getenv(*names));
     return 0;
 }
 
-static int run_rank(char **orders) {               /* --rank DIRECTIVE... -- COMMAND... */
+static int run_rank(char **directives) {               /* --rank DIRECTIVE... -- COMMAND... */
     const char *ranks[] = {"OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", NULL};
     const char *locals[] = {"OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", NULL};
     static char own[16];
-    int rank = first_of(ranks);
-    for (; *orders && strcmp(*orders, "--"); orders++) take_order(*orders);
-    if (!*orders || !orders[1]) return 2;
-    unsetenv(OF_LAUNCHER);
-    self.command = orders + 1, self.local = 1, self.first_local = first_of(locals);
+    int rank = first_env_number(ranks);
+    for (; *directives && strcmp(*directives, "--"); directives++) apply_directive(*directives);
+    if (!*directives || !directives[1]) return 2;
+    unsetenv(LAUNCHER_VARIABLE);
+    self.command = directives + 1, self.local = 1, self.first_local = first_env_number(locals);
     self.node_name = getenv("SLURMD_NODENAME") ? getenv("SLURMD_NODENAME") : "localhost";
     set_number("SLURM_NODEID", self.node), set_number("SLURM_PROCID", rank), set_number("SLURM_LOCALID", self.first_local);
     snprintf(own, sizeof own, "%d", rank), self.input = own;
     if (self.label || strcmp(self.output, "all") || *self.errors) return run(&rank);
-    return be_command();
+    return exec_command();
 }
 
 static int hold_claim(int count, char **words) {   /* --claim OVERLAPS NODES TASKS CPUS GPUS NAME [NODE...] */
     static int nodes[NODES_MAX], wanted[NODES_MAX];
-    int asked = atoi(words[1]), named = count - 6, code = 137;
+    int requested = atoi(words[1]), named = count - 6, code = 137;
     long long cpu_ms = 0, peak_kb = 0;
     open_list();
-    if (asked < 1 || asked > NODES_MAX || (named && named != asked)) return 2;
+    if (requested < 1 || requested > NODES_MAX || (named && named != requested)) return 2;
     for (int each = 0; each < named; each++) wanted[each] = atoi(words[6 + each]) % NODES_MAX;
-    if (!list) fail("this job keeps no list of steps");
-    struct step *step = claim(nodes, asked, atoi(words[2]), atoi(words[3]), named ? wanted : NULL, atoi(words[0]), words[5], atoi(words[4]));
-    if (getppid() > 1) step->runs = getppid();
+    if (!list) fail("cannot open the job's step table");
+    struct step *step = claim(nodes, requested, atoi(words[2]), atoi(words[3]), named ? wanted : NULL, atoi(words[0]), words[5], atoi(words[4]));
+    if (getppid() > 1) step->srun_pid = getppid();
     printf("%u %llu", step->id, (unsigned long long)step->gpus);
-    for (int each = 0; each < asked; each++) printf(" %d", nodes[each]);
+    for (int each = 0; each < requested; each++) printf(" %d", nodes[each]);
     putchar('\n'), fflush(stdout);
     if (scanf("%d %lld %lld", &code, &cpu_ms, &peak_kb) < 1) code = 137;   /* the calling srun has died */
     end_step(step, code, cpu_ms, peak_kb);
@@ -695,38 +695,38 @@ static int hold_claim(int count, char **words) {   /* --claim OVERLAPS NODES TAS
 
 static int signal_step(unsigned id, int number) {
     open_list();
-    for (int each = 0; list && each < KEPT; each++)
-        if (list->steps[each].runs && list->steps[each].id == id && is_locked(STEP + each))
-            return kill(list->steps[each].runs, number) < 0;
-    tell("error: step %u does not run", id);
+    for (int each = 0; list && each < STEPS_MAX; each++)
+        if (list->steps[each].srun_pid && list->steps[each].id == id && is_locked(STEP + each))
+            return kill(list->steps[each].srun_pid, number) < 0;
+    print_message("error: step %u is not running", id);
     return 1;
 }
 
-static int keep(void) {
+static int control_allocation(void) {
     int code;
     open_list();
-    if (!list) fail("this is no allocation");
-    lock(KEEPER, F_WRLCK);
-    if (scanf("%d", &code) == 1) list->code = code, list->told = 1;
+    if (!list) fail("cannot open the allocation's step table");
+    lock(CONTROLLER, F_WRLCK);
+    if (scanf("%d", &code) == 1) list->code = code, list->has_code = 1;
     return 0;
 }
 
-static int hold(void) {
+static int hold_allocation(void) {
     open_list();
-    if (!list) fail("no file " STEPS);
-    for (int turns = KEEPER_S * 20; !list->told && !is_locked(KEEPER); usleep(50000))
-        if (!turns--) { tell("error: nobody came for this allocation"); return 1; }
-    lock(KEEPER, F_WRLCK);
-    if (!list->told) tell("error: who asked for this allocation is gone");
-    return list->told ? list->code : 1;
+    if (!list) fail("cannot open " STEPS);
+    for (int turns = CONTROLLER_TIMEOUT_S * 20; !list->has_code && !is_locked(CONTROLLER); usleep(50000))
+        if (!turns--) { print_message("error: timed out waiting for a client to attach to this allocation"); return 1; }
+    lock(CONTROLLER, F_WRLCK);
+    if (!list->has_code) print_message("error: the client that requested this allocation has disconnected");
+    return list->has_code ? list->code : 1;
 }
 
 int main(int count, char **arguments) {
-    if (count == 1) { tell("fatal: No command given to execute."); return 2; }
-    if (!strcmp(arguments[1], "--part")) return part();
+    if (count == 1) { print_message("fatal: No command given to execute."); return 2; }
+    if (!strcmp(arguments[1], "--part")) return run_part();
     if (!strcmp(arguments[1], "--rank")) return run_rank(arguments + 2);
-    if (!strcmp(arguments[1], "--keep")) return keep();
-    if (!strcmp(arguments[1], "--hold")) return hold();
+    if (!strcmp(arguments[1], "--keep")) return control_allocation();
+    if (!strcmp(arguments[1], "--hold")) return hold_allocation();
     if (!strcmp(arguments[1], "--signal") && count == 4) return signal_step(atoi(arguments[2]), atoi(arguments[3]));
     if (!strcmp(arguments[1], "--claim") && count > 7) return hold_claim(count - 2, arguments + 2);
     return run_here(count, arguments);

@@ -8,32 +8,32 @@
 #define CALL(name) {#name, SYS_##name}
 enum { LOAD = 0x20, IF_EQUAL = 0x15, IF_AT_LEAST = 0x35, RETURN = 0x06, NUMBER = 0, ARCHITECTURE = 4,
        OTHERS_FROM = 0x40000000, ALLOW = 0x7FFF0000, REFUSE = 0x00050000 };   /* x32 has separate call numbers */
-static const struct { const char *name; int number; } closed[] = {
+static const struct { const char *name; int number; } blocked[] = {
     CALL(acct), CALL(add_key), CALL(adjtimex), CALL(clock_adjtime), CALL(clock_settime), CALL(delete_module),
     CALL(fanotify_init), CALL(finit_module), CALL(get_mempolicy), CALL(init_module), CALL(ioperm), CALL(iopl),
     CALL(kexec_file_load), CALL(kexec_load), CALL(lookup_dcookie), CALL(mbind), CALL(migrate_pages), CALL(move_pages),
     CALL(nfsservctl), CALL(open_by_handle_at), CALL(perf_event_open), CALL(quotactl), CALL(reboot),
     CALL(request_key), CALL(set_mempolicy), CALL(settimeofday), CALL(swapoff),
     CALL(swapon), CALL(syslog), CALL(userfaultfd), CALL(vhangup)};
-enum { CLOSED = sizeof closed / sizeof *closed };
+enum { BLOCKED = sizeof blocked / sizeof *blocked };
 
-static void tell_closed(void) {
-    for (int i = 0; i < CLOSED; i++) puts(closed[i].name);
+static void print_blocked_calls(void) {
+    for (int i = 0; i < BLOCKED; i++) puts(blocked[i].name);
 }
 
 /* Install the filter. Return 0, or -1 with errno set. */
-static int close_calls(void) {
-    static struct { unsigned short code; unsigned char if_so, if_not; unsigned value; } rules[CLOSED + 7] = {
-        {LOAD, 0, 0, ARCHITECTURE}, {IF_EQUAL, 0, CLOSED + 4, 0xC000003E},
-        {LOAD, 0, 0, NUMBER}, {IF_AT_LEAST, CLOSED + 2, 0, OTHERS_FROM}};
-    struct { unsigned short count; void *rules; } program = {CLOSED + 7, rules};
-    for (int i = 0; i < CLOSED; i++)
-        rules[4 + i].code = IF_EQUAL, rules[4 + i].if_so = CLOSED - i, rules[4 + i].value = closed[i].number;
-    rules[CLOSED + 4].code = rules[CLOSED + 5].code = rules[CLOSED + 6].code = RETURN;
-    rules[CLOSED + 4].value = ALLOW, rules[CLOSED + 5].value = REFUSE | EPERM, rules[CLOSED + 6].value = REFUSE | ENOSYS;
+static int install_filter(void) {
+    static struct { unsigned short code; unsigned char if_so, if_not; unsigned value; } rules[BLOCKED + 7] = {
+        {LOAD, 0, 0, ARCHITECTURE}, {IF_EQUAL, 0, BLOCKED + 4, 0xC000003E},
+        {LOAD, 0, 0, NUMBER}, {IF_AT_LEAST, BLOCKED + 2, 0, OTHERS_FROM}};
+    struct { unsigned short count; void *rules; } program = {BLOCKED + 7, rules};
+    for (int i = 0; i < BLOCKED; i++)
+        rules[4 + i].code = IF_EQUAL, rules[4 + i].if_so = BLOCKED - i, rules[4 + i].value = blocked[i].number;
+    rules[BLOCKED + 4].code = rules[BLOCKED + 5].code = rules[BLOCKED + 6].code = RETURN;
+    rules[BLOCKED + 4].value = ALLOW, rules[BLOCKED + 5].value = REFUSE | EPERM, rules[BLOCKED + 6].value = REFUSE | ENOSYS;
     return prctl(PR_SET_SECCOMP, 2, &program);      /* SECCOMP_MODE_FILTER */
 }
 #else
-static void tell_closed(void) {}
-static int close_calls(void) { return 0; }
+static void print_blocked_calls(void) {}
+static int install_filter(void) { return 0; }
 #endif

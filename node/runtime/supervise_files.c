@@ -43,30 +43,30 @@ static void record_supervisor(void) {
 
 static void record_running(void) {
     char text[128];
-    snprintf(text, sizeof text, "started_unix_ms %lld\nchild %d\nformer_cpu_ns %lld\n", self.started_unix_ms, self.child, self.former_cpu_ns);
+    snprintf(text, sizeof text, "started_unix_ms %lld\nchild %d\nformer_cpu_ns %lld\n", self.started_unix_ms, self.child, self.base_cpu_ns);
     record(".running", "running", text);
 }
 
-static void take_order(const char *key, const char *value) {
+static void apply_setting(const char *key, const char *value) {
     static const struct { const char *key; int64 *number; char *text; } table[] = {
-        {"start_timeout_ms", &orders.start_timeout_ms, 0}, {"time_limit_ms", &orders.time_limit_ms, 0},
-        {"grace_ms", &orders.grace_ms, 0}, {"log_bytes", &orders.log_bytes, 0}, {"owner", &orders.owner, 0},
-        {"stop_signal", &orders.stop_signal, 0}, {"warn_signal", &orders.warn_signal, 0},
-        {"warn_ms", &orders.warn_ms, 0}, {"warn_whom", &orders.warn_whom, 0},
-        {"writer", &orders.writer, 0}, {"native", &orders.native, 0}, {"guest", &orders.guest, 0}, {"first", &orders.first, 0},
-        {"terminal", &orders.terminal, 0}, {"stdin_open", &orders.stdin_open, 0},
-        {"steps", 0, orders.steps}, {"label", 0, orders.label}, {"label_fd", &orders.label_fd, 0},
-        {"memory", 0, orders.memory}, {"cpu", 0, orders.cpu}, {"join", 0, orders.join}, {"workdir", 0, orders.workdir},
-        {"task_bytes", &orders.task_bytes, 0}, {"until_ms", &orders.until_ms, 0}, {"lasting_ms", &orders.lasting_ms, 0},
-        {"containers", 0, orders.containers}, {"within", 0, orders.within},
-        {"library", 0, orders.library}, {"monitor", 0, orders.monitor}, {"home", 0, orders.home},
+        {"start_timeout_ms", &config.start_timeout_ms, 0}, {"time_limit_ms", &config.time_limit_ms, 0},
+        {"grace_ms", &config.grace_ms, 0}, {"log_bytes", &config.log_bytes, 0}, {"owner", &config.owner, 0},
+        {"stop_signal", &config.stop_signal, 0}, {"warn_signal", &config.warn_signal, 0},
+        {"warn_ms", &config.warn_ms, 0}, {"warn_whom", &config.warn_whom, 0},
+        {"writer", &config.writer, 0}, {"native", &config.native, 0}, {"guest", &config.guest, 0}, {"first", &config.first, 0},
+        {"terminal", &config.terminal, 0}, {"stdin_open", &config.stdin_open, 0},
+        {"steps", 0, config.steps}, {"label", 0, config.label}, {"label_fd", &config.label_fd, 0},
+        {"memory", 0, config.memory}, {"cpu", 0, config.cpu}, {"join", 0, config.join}, {"workdir", 0, config.workdir},
+        {"task_bytes", &config.task_bytes, 0}, {"until_ms", &config.until_ms, 0}, {"lasting_ms", &config.lasting_ms, 0},
+        {"containers", 0, config.containers}, {"within", 0, config.within},
+        {"library", 0, config.library}, {"monitor", 0, config.monitor}, {"home", 0, config.home},
     };
-    if (!strcmp(key, "limit") && orders.limit_count < LIMITS_MAX)
-        snprintf(orders.limits[orders.limit_count++], TEXT_MAX, "%s", value);
-    if (!strcmp(key, "groups")) orders.group_count = take_groups(value, orders.groups);
-    if (!strcmp(key, "kind")) orders.lxc = !strcmp(value, "lxc");
-    if (!strcmp(key, "cgroup") && orders.cgroup_count < CGROUPS_MAX)
-        snprintf(orders.cgroups[orders.cgroup_count++], TEXT_MAX, "%s", value);
+    if (!strcmp(key, "limit") && config.limit_count < LIMITS_MAX)
+        snprintf(config.limits[config.limit_count++], TEXT_MAX, "%s", value);
+    if (!strcmp(key, "groups")) config.group_count = parse_groups(value, config.groups);
+    if (!strcmp(key, "kind")) config.lxc = !strcmp(value, "lxc");
+    if (!strcmp(key, "cgroup") && config.cgroup_count < CGROUPS_MAX)
+        snprintf(config.cgroups[config.cgroup_count++], TEXT_MAX, "%s", value);
     for (size_t i = 0; i < sizeof table / sizeof *table; i++) {
         if (strcmp(key, table[i].key)) continue;
         if (table[i].number) *table[i].number = strtoll(value, NULL, 10);
@@ -74,11 +74,11 @@ static void take_order(const char *key, const char *value) {
     }
 }
 
-static void read_orders(const char *file) {
+static void read_config(const char *file) {
     char *rest = NULL;
-    if (read_text("", file, buffer, sizeof buffer) < 0) fail("cannot read its orders: %s", strerror(errno));
+    if (read_text("", file, buffer, sizeof buffer) < 0) fail("cannot read the supervisor's settings: %s", strerror(errno));
     for (char *line = strtok_r(buffer, "\n", &rest); line; line = strtok_r(NULL, "\n", &rest)) {
         char *space = strchr(line, ' ');
-        if (space) *space = 0, take_order(line, space + 1);
+        if (space) *space = 0, apply_setting(line, space + 1);
     }
 }

@@ -22,46 +22,46 @@ static void set_limit(char *file) {
 static void make_groups(void) {
     char path[2 * TEXT_MAX], parent[2 * TEXT_MAX];
     umask(022);                                    /* the container's root is unprivileged on the host, and must traverse these */
-    for (int i = 0; i < orders.cgroup_count; i++)
-        if (!make_group(orders.cgroups[i], "", path) || !make_group(orders.cgroups[i], "payload", parent)
+    for (int i = 0; i < config.cgroup_count; i++)
+        if (!make_group(config.cgroups[i], "", path) || !make_group(config.cgroups[i], "payload", parent)
             || !make_group(parent, "lxc", path)) return;
-    if (!make_group(orders.home, "", path)) return;
-    for (int i = 0; i < orders.limit_count; i++) set_limit(orders.limits[i]);
+    if (!make_group(config.home, "", path)) return;
+    for (int i = 0; i < config.limit_count; i++) set_limit(config.limits[i]);
 }
 
 /* Return an eventfd for the group's OOM events, or -1. Only cgroup v1 needs it, because v2 has counters. */
 static int watch_oom(const char *group) {
     char path[2 * TEXT_MAX], text[64];
     snprintf(path, sizeof path, "%s/memory.oom_control", group);
-    int control = orders.memory[0] ? open(path, O_RDONLY | O_CLOEXEC) : -1, told = -1;
-    if (control < 0 || (told = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) < 0) return -1;
-    snprintf(text, sizeof text, "%d %d", told, control);
+    int control = config.memory[0] ? open(path, O_RDONLY | O_CLOEXEC) : -1, event_fd = -1;
+    if (control < 0 || (event_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) < 0) return -1;
+    snprintf(text, sizeof text, "%d %d", event_fd, control);
     if (!write_text(group, "cgroup.event_control", text)) fail("cannot watch for memory exhaustion");
     close(control);
-    return told;
+    return event_fd;
 }
 
 /* Watch for OOM events of the container's own limit and of the parent group's shared limit. */
 static void watch_memory(void) {
     char above[2 * TEXT_MAX];
-    snprintf(above, sizeof above, "%s/..", orders.memory);
-    self.oom_above = watch_oom(above), self.oom = watch_oom(orders.memory);
+    snprintf(above, sizeof above, "%s/..", config.memory);
+    self.oom_above = watch_oom(above), self.oom = watch_oom(config.memory);
 }
 
 /* Remove the cgroups. The agent later removes any that are still busy. */
 static void remove_groups(void) {
     static const char *names[] = {"payload/lxc", "payload", "monitor", ""};
     char path[2 * TEXT_MAX];
-    for (int i = 0; orders.library[0] && i < orders.cgroup_count; i++)
+    for (int i = 0; config.library[0] && i < config.cgroup_count; i++)
         for (size_t each = 0; each < sizeof names / sizeof *names; each++) {
-            snprintf(path, sizeof path, "%s/%s", orders.cgroups[i], names[each]);
+            snprintf(path, sizeof path, "%s/%s", config.cgroups[i], names[each]);
             rmdir(path);
         }
 }
 
 /* Return the name of the file for joining a cgroup. Prefer `tasks`, because writing to it avoids a global kernel
  * lock. */
-static const char *joined_by(const char *top) {
+static const char *join_file_name(const char *top) {
     char path[2 * TEXT_MAX];
     snprintf(path, sizeof path, "%s", top);
     char *name = strrchr(path, '/');               /* the group may not exist yet, so check its parent */
@@ -71,17 +71,17 @@ static const char *joined_by(const char *top) {
 
 /* Set the environment variables that configure join.c in lxc-execute. The pipe `made` signals that the cgroups
  * exist. */
-static void ask_to_join(int made) {
+static void set_join_environment(int made) {
     static char groups[LIST_MAX], monitors[LIST_MAX], top_of_home[TEXT_MAX], number[16];
     int length = 0;
-    for (int i = 0; i < orders.cgroup_count; i++) {
-        const char *top = orders.cgroups[i];
-        length += snprintf(groups + length, sizeof groups - length, "%s%s/payload/lxc/%s", i ? ":" : "", top, joined_by(top));
+    for (int i = 0; i < config.cgroup_count; i++) {
+        const char *top = config.cgroups[i];
+        length += snprintf(groups + length, sizeof groups - length, "%s%s/payload/lxc/%s", i ? ":" : "", top, join_file_name(top));
     }
-    snprintf(top_of_home, sizeof top_of_home, "%s", orders.home), *strrchr(top_of_home, '/') = 0;
-    snprintf(monitors, sizeof monitors, "%s/%s:%s", orders.home, joined_by(top_of_home), orders.monitor);
+    snprintf(top_of_home, sizeof top_of_home, "%s", config.home), *strrchr(top_of_home, '/') = 0;
+    snprintf(monitors, sizeof monitors, "%s/%s:%s", config.home, join_file_name(top_of_home), config.monitor);
     snprintf(number, sizeof number, "%d", made), fcntl(made, F_SETFD, 0);
-    setenv("LD_PRELOAD", orders.library, 1), setenv("FOFOCA_GROUPS", groups, 1), setenv("FOFOCA_MADE", number, 1);
+    setenv("LD_PRELOAD", config.library, 1), setenv("FOFOCA_GROUPS", groups, 1), setenv("FOFOCA_MADE", number, 1);
     setenv("FOFOCA_MONITOR", monitors, 1), setenv("FOFOCA_READY", "ready", 1);
 }
 
@@ -89,7 +89,7 @@ static void ask_to_join(int made) {
  * pipe open from the start, and writes a byte instead. */
 static int is_ready(void) {
     char byte;
-    if (!orders.library[0]) return 1;
+    if (!config.library[0]) return 1;
     int count = read(self.ready, &byte, 1);
     if (!count) close(self.ready), self.ready = -1;    /* LXC exited during setup */
     return count > 0;

@@ -5,61 +5,61 @@ static struct {                                    /* the content of DIR/command
     struct head { int words, variables, size; } head;
     char texts[GUEST_BYTES];
     int has_session, session;
-} asked;
-static char keeper[64];                            /* a path through /proc/self/fd, because the real path may exceed sun_path */
+} request;
+static char server_path[64];                            /* a path through /proc/self/fd, because the real path may exceed sun_path */
 
 static void read_command(void) {
     int file = open("command", O_RDONLY | O_CLOEXEC);
-    if (read(file, &asked, sizeof asked.head + sizeof asked.texts) <= (int)sizeof asked.head) fail("cannot read its command");
+    if (read(file, &request, sizeof request.head + sizeof request.texts) <= (int)sizeof request.head) fail("cannot read the command file");
     close(file);
-    asked.session = open("session", O_RDONLY | O_CLOEXEC), asked.has_session = asked.session >= 0;
+    request.session = open("session", O_RDONLY | O_CLOEXEC), request.has_session = request.session >= 0;
 }
 
 static void add_variable(const char *text) {
     int size = strlen(text) + 1;
-    if (asked.head.size + size > GUEST_BYTES) return;
-    memcpy(asked.texts + asked.head.size, text, size);
-    asked.head.size += size, asked.head.variables++;
+    if (request.head.size + size > GUEST_BYTES) return;
+    memcpy(request.texts + request.head.size, text, size);
+    request.head.size += size, request.head.variables++;
 }
 
 /* Return the requested command's argv, and replace this process's environment with the command's. */
-static char **words_asked(void) {
+static char **request_argv(void) {
     static char *words[GUEST_BYTES];
-    char **next = words, *at = asked.texts;
-    for (int i = 0; i < asked.head.words; i++, at += strlen(at) + 1) *next++ = at;
+    char **next = words, *at = request.texts;
+    for (int i = 0; i < request.head.words; i++, at += strlen(at) + 1) *next++ = at;
     *next++ = NULL, environ = next;
-    for (int i = 0; i < asked.head.variables; i++, at += strlen(at) + 1) *next++ = at;
+    for (int i = 0; i < request.head.variables; i++, at += strlen(at) + 1) *next++ = at;
     *next = NULL;
     return words;
 }
 
-static void find_keeper(void) {
+static void find_server(void) {
     char path[3 * TEXT_MAX];
-    snprintf(path, sizeof path, "%s/%s", orders.containers, orders.within);
-    snprintf(keeper, sizeof keeper, "/proc/self/fd/%d/kept", open(path, O_PATH | O_CLOEXEC));
+    snprintf(path, sizeof path, "%s/%s", config.containers, config.within);
+    snprintf(server_path, sizeof server_path, "/proc/self/fd/%d/kept", open(path, O_PATH | O_CLOEXEC));
 }
 
 /* Close the connection. The server then kills the remaining processes, and the exit code is unknown. */
-static void hang_up(void) {
+static void disconnect(void) {
     if (self.link >= 0) close(self.link);
     self.link = -1, self.ended = 1, self.status = SIGKILL;
 }
 
 /* Receive the exit code (128 + N for signal N). The server sends it after it has cleaned up the container. */
-static void on_told(void) {
-    int code, told = recv(self.link, &code, sizeof code, MSG_WAITALL) == sizeof code;
-    if (!told || code & NOBODY_NEXT) self.is_last = 1, unlink(keeper);     /* the agent checks whether the socket exists */
-    hang_up();
-    if (told) self.cleared = 1, self.status = (code & 0xff) << 8;
-    else self.cut_off = 1;
+static void on_guest_exit(void) {
+    int code, received = recv(self.link, &code, sizeof code, MSG_WAITALL) == sizeof code;
+    if (!received || code & NOT_REUSABLE) self.is_last = 1, unlink(server_path);     /* the agent checks whether the socket exists */
+    disconnect();
+    if (received) self.cleared = 1, self.status = (code & 0xff) << 8;
+    else self.connection_lost = 1;
 }
 
 /* Return whether the whole warm container was killed by SIGKILL. Waits for the container's own supervisor to record
  * its result. */
-static int killed_all(void) {
+static int was_container_killed(void) {
     char path[TEXT_MAX], text[1024] = "";
-    snprintf(path, sizeof path, "%s", keeper), *strrchr(path, '/') = 0;
-    for (int turn = 0; self.cut_off && read_text(path, "exit", text, sizeof text) <= 0 && turn < END_TURNS; turn++) usleep(BUSY_WAIT_US);
+    snprintf(path, sizeof path, "%s", server_path), *strrchr(path, '/') = 0;
+    for (int turn = 0; self.connection_lost && read_text(path, "exit", text, sizeof text) <= 0 && turn < END_TURNS; turn++) usleep(BUSY_WAIT_US);
     return !strncmp(text, "exit_code 137\n", 14) && strstr(text, "\nerror \n");
 }
 
@@ -70,68 +70,68 @@ static void write_as_owner(int tasks) {
     sigset_t none;
     dup2(tasks, 0), syscall(SYS_close_range, 1, ~0U, 0);
     sigemptyset(&none), sigprocmask(SIG_SETMASK, &none, NULL), setsid();
-    if (chdir("/") < 0 || !has_become(orders.owner, orders.groups[0], orders.groups, orders.group_count)) _exit(1);
+    if (chdir("/") < 0 || !switch_user(config.owner, config.groups[0], config.groups, config.group_count)) _exit(1);
     for (;;) {
-        int ends[HANDED_MAX] = {-1, -1, -1, -1, -1};
-        while (receive(0, ends, HANDED_MAX, 0)) {}
-        if (ends[HANDED_MAX - 1] < 0) _exit(0);
+        int ends[PASSED_FDS_MAX] = {-1, -1, -1, -1, -1};
+        while (receive_fds(0, ends, PASSED_FDS_MAX, 0)) {}
+        if (ends[PASSED_FDS_MAX - 1] < 0) _exit(0);
         write_files(ends[0], ends + 1, ends + 3);
     }
 }
 
 /* Disconnect from the writer process, which exits after it has written all pending output. */
-static void leave_writer(void) {
+static void close_writer(void) {
     if (writer >= 0) close(writer), writer = -1;
 }
 
 /* Pass the descriptors to the writer process. Start a new one if necessary, because the user can kill it. */
-static int is_taken(int *ends) {
+static int send_to_writer(int *ends) {
     int pair[2];
-    if (writer >= 0 && hand_over(writer, HANDED_MAX, ends)) return 1;
-    leave_writer();
+    if (writer >= 0 && send_fds(writer, PASSED_FDS_MAX, ends)) return 1;
+    close_writer();
     if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, pair) < 0) return 0;
     if (fork() == 0) write_as_owner(pair[0]);
     close(pair[0]), writer = pair[1];
-    return hand_over(writer, HANDED_MAX, ends);
+    return send_fds(writer, PASSED_FDS_MAX, ends);
 }
 
 /* Insert the writer process between the command's output and the supervisor, as `launch write` does for LXC. */
-static int has_writer(int *files) {
+static int attach_writer(int *files) {
     int out[2], err[2], link[2];
     if (pipe2(out, O_CLOEXEC) < 0 || pipe2(err, O_CLOEXEC) < 0 || socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, link) < 0) return 0;
-    int ends[HANDED_MAX] = {link[0], out[0], err[0], files[OUTPUT], files[ERRORS]}, taken = is_taken(ends);
-    for (int i = 0; i < HANDED_MAX; i++) close(ends[i]);
+    int ends[PASSED_FDS_MAX] = {link[0], out[0], err[0], files[OUTPUT], files[ERRORS]}, taken = send_to_writer(ends);
+    for (int i = 0; i < PASSED_FDS_MAX; i++) close(ends[i]);
     files[OUTPUT] = out[1], files[ERRORS] = err[1], files[OPENED] = link[1];
-    return taken && fchown(out[1], orders.owner, -1) == 0 && fchown(err[1], orders.owner, -1) == 0;   /* lets the command reopen /dev/stdout */
+    return taken && fchown(out[1], config.owner, -1) == 0 && fchown(err[1], config.owner, -1) == 0;   /* lets the command reopen /dev/stdout */
 }
 
 /* Return a memfd with the input for `launch run`, followed by the task's own entries. */
-static int session_with(const char *more, int size) {
+static int create_session_file(const char *more, int size) {
     int file = syscall(SYS_memfd_create, "session", 1);    /* MFD_CLOEXEC */
-    for (off_t at = 0; file >= 0 && sendfile(file, asked.session, &at, GUEST_BYTES) > 0;) {}
-    if (file < 0 || write(file, more, size) != size || lseek(file, 0, SEEK_SET) < 0) fail("no memory for its session");
+    for (off_t at = 0; file >= 0 && sendfile(file, request.session, &at, GUEST_BYTES) > 0;) {}
+    if (file < 0 || write(file, more, size) != size || lseek(file, 0, SEEK_SET) < 0) fail("cannot create the task's session file: out of memory");
     return file;
 }
 
 /* Start the command in the warm container, with its output piped to this supervisor. */
-static void begin_within(const char *more, int size) {
-    int files[FILES_MAX] = {open_stream(&self.out), open_stream(&self.err), asked.has_session ? session_with(more, size) : -1, -1};
-    int count = !asked.has_session ? SESSION : orders.writer ? FILES_MAX : OPENED;
+static void start_guest(const char *more, int size) {
+    int files[FILES_MAX] = {open_stream(&self.out), open_stream(&self.err), request.has_session ? create_session_file(more, size) : -1, -1};
+    int count = !request.has_session ? SESSION : config.writer ? FILES_MAX : OPENED;
     char path[64];
-    self.link = open_socket(keeper, connect);
-    int begun = !self.error[0] && self.link >= 0 && (!orders.writer || has_writer(files)) && hand_over(self.link, count, files);
-    if (begun) put(self.link, (char *)&asked, sizeof asked.head + asked.head.size);
-    snprintf(path, sizeof path, "/proc/self/fd/%d", files[orders.label_fd == 2]);
-    if (orders.label[0]) self.notes = open(path, O_WRONLY | O_NONBLOCK | O_CLOEXEC);
+    self.link = open_socket(server_path, connect);
+    int begun = !self.error[0] && self.link >= 0 && (!config.writer || attach_writer(files)) && send_fds(self.link, count, files);
+    if (begun) write_all(self.link, (char *)&request, sizeof request.head + request.head.size);
+    snprintf(path, sizeof path, "/proc/self/fd/%d", files[config.label_fd == 2]);
+    if (config.label[0]) self.notes = open(path, O_WRONLY | O_NONBLOCK | O_CLOEXEC);
     for (int i = 0; i < FILES_MAX; i++) if (files[i] >= 0) close(files[i]);
-    if (!begun) hang_up();
+    if (!begun) disconnect();
     if (!self.error[0]) on_started();
 }
 
 /* Copy the list of Slurm steps to the task's directory, because the container's next task resets the list. */
-static void keep_steps(void) {
+static void save_steps(void) {
     struct stat status;
-    int list = orders.steps[0] ? open(orders.steps, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC) : -1;
+    int list = config.steps[0] ? open(config.steps, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC) : -1;
     int any = list >= 0 && fstat(list, &status) == 0 && status.st_size > 0;
     int own = any && has_directory() ? open("steps", O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600) : -1;
     for (int64 left = STEPS_BYTES, done; own >= 0 && left > 0 && (done = sendfile(own, list, NULL, left)) > 0;) left -= done;

@@ -6,9 +6,9 @@
  *   STEPS     the processes that `srun` started
  *   STARTED   the processes that the command started
  *   REST      every process except PID 1 */
-enum whom { ALL, COMMAND, STEPS, STARTED, REST };
+enum target { ALL, COMMAND, STEPS, STARTED, REST };
 
-static int meant_last;                             /* the most recent process that matched a signal's target */
+static int last_target;                             /* the most recent process that matched a signal's target */
 
 /* Return whether the process is a descendant of `srun`. `srun` itself is excluded, because it forwards its signals. */
 static int is_in_step(int pid) {
@@ -22,59 +22,59 @@ static int is_in_step(int pid) {
     return 0;
 }
 
-static int is_meant(int pid, int number, enum whom whom) {
+static int is_target(int pid, int number, enum target target) {
     char path[64], text[2048], *at;
     int outside, inside = 0, deeper, found = 0;
-    if (whom == ALL && !orders.guest && (number == 0 || number == SIGKILL)) return 1;
+    if (target == ALL && !config.guest && (number == 0 || number == SIGKILL)) return 1;
     snprintf(path, sizeof path, "/proc/%d/status", pid);
-    if (read_text("", path, text, sizeof text) < 0 || !(at = strstr(text, "NSpid:"))) return whom == ALL && !orders.guest;
+    if (read_text("", path, text, sizeof text) < 0 || !(at = strstr(text, "NSpid:"))) return target == ALL && !config.guest;
     if ((at = strtok(at, "\n"))) found = sscanf(at + 6, "%d %d %d", &outside, &inside, &deeper);
-    if (orders.guest && (pid == orders.guest || (found == 2 && inside == 1))) return 0;    /* spare the server and init, which later tasks need */
-    if (orders.guest && whom != ALL && whom != REST) {
-        int is_command = (at = strstr(text, "PPid:")) && atoi(at + 5) == orders.guest;
-        if (is_command || whom == COMMAND) return is_command && whom == COMMAND;
+    if (config.guest && (pid == config.guest || (found == 2 && inside == 1))) return 0;    /* spare the server and init, which later tasks need */
+    if (config.guest && target != ALL && target != REST) {
+        int is_command = (at = strstr(text, "PPid:")) && atoi(at + 5) == config.guest;
+        if (is_command || target == COMMAND) return is_command && target == COMMAND;
     }
-    int command = orders.first ? 1 : 2;
-    if (orders.first && inside == 1 && strstr(text, "Name:\tlxc-execute\n")) return 0;    /* it has not executed the command yet */
-    if (whom == COMMAND) return found == 2 && inside == command;
-    if (whom == REST) return found != 2 || inside != 1;
-    if (whom == STARTED) return inside > command;
-    if (whom == STEPS) return inside > command && is_in_step(pid);
-    if (orders.first && found == 2 && inside == 1) return 1;
+    int command = config.first ? 1 : 2;
+    if (config.first && inside == 1 && strstr(text, "Name:\tlxc-execute\n")) return 0;    /* it has not executed the command yet */
+    if (target == COMMAND) return found == 2 && inside == command;
+    if (target == REST) return found != 2 || inside != 1;
+    if (target == STARTED) return inside > command;
+    if (target == STEPS) return inside > command && is_in_step(pid);
+    if (config.first && found == 2 && inside == 1) return 1;
     char *last = strrchr(at, '\t');                /* exclude LXC's init, whose exit would cut the grace period short */
     return found < 2 || !last || atoi(last) != 1;
 }
 
 /* Signal the matching processes in a cgroup and its descendants. Return the number of processes signalled. */
-static int signal_tree(const char *path, int number, enum whom whom, int depth) {
+static int signal_tree(const char *path, int number, enum target target, int depth) {
     char file[2 * TEXT_MAX];
     int reached = 0;
     snprintf(file, sizeof file, "%s/cgroup.procs", path);
     FILE *list = fopen(file, "re");
     for (int pid; list && fscanf(list, "%d", &pid) == 1;)
-        if (pid > 0 && is_meant(pid, number, whom)) meant_last = pid, reached += kill(pid, number) == 0;
+        if (pid > 0 && is_target(pid, number, target)) last_target = pid, reached += kill(pid, number) == 0;
     if (list) fclose(list);
     DIR *directory = depth < DEPTH_MAX ? opendir(path) : NULL;
     for (struct dirent *entry; directory && (entry = readdir(directory));) {
         if (entry->d_type != DT_DIR || !strcmp(entry->d_name, ".") || !strcmp(entry->d_name, "..")) continue;
         snprintf(file, sizeof file, "%s/%s", path, entry->d_name);
-        reached += signal_tree(file, number, whom, depth + 1);
+        reached += signal_tree(file, number, target, depth + 1);
     }
     if (directory) closedir(directory);
     return reached;
 }
 
-static int signal_payload(int number, enum whom whom) {
+static int signal_payload(int number, enum target target) {
     char payload[TEXT_MAX + 16];
-    snprintf(payload, sizeof payload, "%s/payload", orders.cgroups[0]);
-    return orders.cgroup_count ? signal_tree(payload, number, whom, 0) : 0;
+    snprintf(payload, sizeof payload, "%s/payload", config.cgroups[0]);
+    return config.cgroup_count ? signal_tree(payload, number, target, 0) : 0;
 }
 
 /* Send a signal without thawing. Frozen processes receive it when they resume. */
-static int send_signal(int number, enum whom whom) {
-    if (!orders.lxc) return kill(whom == COMMAND ? self.child : -self.child, number) == 0;
-    int reached = signal_payload(number, whom);
-    if (reached || whom != STEPS) return reached;
+static int send_signal(int number, enum target target) {
+    if (!config.lxc) return kill(target == COMMAND ? self.child : -self.child, number) == 0;
+    int reached = signal_payload(number, target);
+    if (reached || target != STEPS) return reached;
     signal_payload(number, STARTED);               /* the job has no steps; succeed even if the command has no children */
     return signal_payload(0, COMMAND);
 }
@@ -82,9 +82,9 @@ static int send_signal(int number, enum whom whom) {
 static int count_inside(void) { return signal_payload(0, ALL); }
 
 static void thaw(void) {
-    for (int i = 0; i < orders.cgroup_count; i++) {
-        write_text(orders.cgroups[i], "payload/freezer.state", "THAWED");
-        write_text(orders.cgroups[i], "payload/cgroup.freeze", "0");
+    for (int i = 0; i < config.cgroup_count; i++) {
+        write_text(config.cgroups[i], "payload/freezer.state", "THAWED");
+        write_text(config.cgroups[i], "payload/cgroup.freeze", "0");
     }
 }
 
@@ -96,8 +96,8 @@ static int is_frozen(const char *group) {
 
 /* Freeze the container, so that no process can fork while a signal is being sent. The caller must thaw it. */
 static void freeze(void) {
-    for (int i = 0; i < orders.cgroup_count; i++) {
-        const char *group = orders.cgroups[i];
+    for (int i = 0; i < config.cgroup_count; i++) {
+        const char *group = config.cgroups[i];
         if (!write_text(group, "payload/freezer.state", "FROZEN") && !write_text(group, "payload/cgroup.freeze", "1")) continue;
         for (int turn = 0; !is_frozen(group) && turn < FREEZE_TRIES; turn++) usleep(FREEZE_WAIT_US);
         return;
@@ -115,23 +115,23 @@ static void kill_descendants(void) {
 }
 
 /* Return whether the command is PID 1 and has no handler for the signal, so that the kernel would discard it. */
-static int is_deaf(int number) {
+static int ignores_signal(int number) {
     char path[64], text[2048], *at;
-    if (!orders.first || !signal_payload(0, COMMAND)) return 0;
-    snprintf(path, sizeof path, "/proc/%d/status", meant_last);
+    if (!config.first || !signal_payload(0, COMMAND)) return 0;
+    snprintf(path, sizeof path, "/proc/%d/status", last_target);
     if (read_text("", path, text, sizeof text) < 0) return 0;
-    unsigned long long heard = 0;                  /* signals that are caught, ignored or blocked */
+    unsigned long long handled = 0;                  /* signals that are caught, ignored or blocked */
     static const char *const sets[] = {"SigBlk:", "SigIgn:", "SigCgt:"};
-    for (int i = 0; i < 3; i++) if ((at = strstr(text, sets[i]))) heard |= strtoull(at + 7, NULL, 16);
-    return !(heard >> (number - 1) & 1);
+    for (int i = 0; i < 3; i++) if ((at = strstr(text, sets[i]))) handled |= strtoull(at + 7, NULL, 16);
+    return !(handled >> (number - 1) & 1);
 }
 
 static int signal_inside(int number) {
     int killed = 0, reached = 0;
-    if (!orders.lxc && self.child > 0 && !self.ended) reached = kill(-self.child, number) == 0;
-    if (!orders.lxc && number == SIGKILL) kill_descendants();
-    for (int i = 0; number == SIGKILL && !orders.guest && i < orders.cgroup_count; i++)
-        killed |= write_text(orders.cgroups[i], "payload/cgroup.kill", "1");
+    if (!config.lxc && self.child > 0 && !self.ended) reached = kill(-self.child, number) == 0;
+    if (!config.lxc && number == SIGKILL) kill_descendants();
+    for (int i = 0; number == SIGKILL && !config.guest && i < config.cgroup_count; i++)
+        killed |= write_text(config.cgroups[i], "payload/cgroup.kill", "1");
     if (!killed) reached += signal_payload(number, ALL);
     thaw();                                        /* thaw last, so that no new child misses the signal */
     return reached;

@@ -11,7 +11,7 @@ static int open_part(struct stream *stream, const char *kind) {
 
 static void next_segment(struct stream *stream) {
     char path[64];
-    int64 head = orders.log_bytes / 2, tail = orders.log_bytes / 4;
+    int64 head = config.log_bytes / 2, tail = config.log_bytes / 4;
     if (stream->file >= 0) close(stream->file);
     if (stream->times >= 0) close(stream->times), stream->times = -1;
     if (stream->size || stream->segment_end) {
@@ -28,7 +28,7 @@ static void next_segment(struct stream *stream) {
 }
 
 /* Record a timestamp for the next output, if a second has passed or 128 bytes were written since the last one. */
-static void note_time(struct stream *stream) {
+static void record_time(struct stream *stream) {
     int64 now = now_ms(CLOCK_REALTIME), notes[] = {0, self.started_unix_ms, stream->size, now};
     int first = stream->times < 0, head = !stream->tails[1];
     if (first && head && (!self.started_unix_ms || now < self.started_unix_ms + TIMES_MS)) return;   /* the start time is precise enough */
@@ -39,10 +39,10 @@ static void note_time(struct stream *stream) {
     stream->noted = stream->size, stream->noted_ms = now;
 }
 
-static void keep(struct stream *stream, const char *data, int64 count) {
+static void store_output(struct stream *stream, const char *data, int64 count) {
     while (count > 0) {
         if (stream->size >= stream->segment_end) next_segment(stream);
-        note_time(stream);
+        record_time(stream);
         int64 part = stream->segment_end - stream->size < count ? stream->segment_end - stream->size : count;
         int64 done = stream->file < 0 ? -1 : write(stream->file, data, part);
         if (done <= 0) stream->segment_end = stream->size + (done = part);  /* disk full: leave a gap and start a new segment */
@@ -67,11 +67,11 @@ static int is_unread(struct stream *stream) {
 
 static void drain(struct stream *stream, int turns) {
     while (turns-- > 0 && stream->pipe >= 0) {
-        int64 room = stream->segment_end - stream->size;
-        if ((stream->held = !room && is_unread(stream))) return;
-        if (!room) room = orders.log_bytes / 4;
-        ssize_t count = read(stream->pipe, buffer, room < (int64)sizeof buffer ? (size_t)room : sizeof buffer);
-        if (count > 0) keep(stream, buffer, count);
+        int64 capacity = stream->segment_end - stream->size;
+        if ((stream->paused = !capacity && is_unread(stream))) return;
+        if (!capacity) capacity = config.log_bytes / 4;
+        ssize_t count = read(stream->pipe, buffer, capacity < (int64)sizeof buffer ? (size_t)capacity : sizeof buffer);
+        if (count > 0) store_output(stream, buffer, count);
         else if (count < 0 && (errno == EAGAIN || errno == EINTR)) return;
         else close(stream->pipe), stream->pipe = -1;
     }
@@ -82,17 +82,17 @@ static void drain_rest(struct stream *stream) {
     struct pollfd more = {stream->pipe, POLLIN, 0};
     if (reader_at(stream) >= 0) stream->segment_end += PIPE_BYTES_MAX;
     do drain(stream, PIPE_BYTES_MAX / sizeof buffer);
-    while (orders.writer && !stream->held && stream->pipe >= 0 && poll(&more, 1, WRITER_MS) > 0);
+    while (config.writer && !stream->paused && stream->pipe >= 0 && poll(&more, 1, WRITER_MS) > 0);
 }
 
 /* Create the stream's pipe and return its write end. */
 static int open_stream(struct stream *stream) {
     int ends[2];
-    if (pipe2(ends, O_CLOEXEC) < 0) { fail("no pipe: %s", strerror(errno)); return -1; }
+    if (pipe2(ends, O_CLOEXEC) < 0) { fail("cannot create an output pipe: %s", strerror(errno)); return -1; }
     stream->pipe = ends[0], stream->file = stream->times = -1;
     fcntl(ends[0], F_SETFL, O_NONBLOCK);
-    if (orders.owner >= 0 && fchown(ends[1], orders.owner, orders.owner) < 0)  /* lets the command reopen /dev/stdout */
-        fail("cannot give its output to user %lld: %s", orders.owner, strerror(errno));
+    if (config.owner >= 0 && fchown(ends[1], config.owner, config.owner) < 0)  /* lets the command reopen /dev/stdout */
+        fail("cannot change the output pipe's owner to user %lld: %s", config.owner, strerror(errno));
     return ends[1];
 }
 
@@ -101,8 +101,8 @@ static int open_terminal(struct stream *stream) {
     stream->pipe = posix_openpt(O_RDWR | O_NOCTTY | O_NONBLOCK | O_CLOEXEC);
     int end = stream->pipe < 0 || unlockpt(stream->pipe) < 0 ? -1 : open(ptsname(stream->pipe), O_RDWR | O_NOCTTY | O_CLOEXEC);
     struct termios plain, locked = {.c_oflag = OPOST};
-    if (end < 0) fail("no terminal: %s", strerror(errno));
-    else if (orders.lxc && tcgetattr(end, &plain) == 0)        /* the container's own terminal has already translated newlines */
+    if (end < 0) fail("cannot open a pseudo-terminal: %s", strerror(errno));
+    else if (config.lxc && tcgetattr(end, &plain) == 0)        /* the container's own terminal has already translated newlines */
         plain.c_oflag &= ~OPOST, tcsetattr(end, TCSANOW, &plain), ioctl(end, TIOCSLCKTRMIOS, &locked);
     return end;
 }
@@ -110,6 +110,6 @@ static int open_terminal(struct stream *stream) {
 /* Replace stdin with a pipe that stays open and never has data. The command inherits it. */
 static void open_input(void) {
     int ends[2];
-    if (pipe2(ends, O_CLOEXEC) < 0 || dup2(ends[0], 0) < 0 || (orders.owner >= 0 && fchown(0, orders.owner, orders.owner) < 0))
-        fail("no pipe for its input: %s", strerror(errno));
+    if (pipe2(ends, O_CLOEXEC) < 0 || dup2(ends[0], 0) < 0 || (config.owner >= 0 && fchown(0, config.owner, config.owner) < 0))
+        fail("cannot create the input pipe: %s", strerror(errno));
 }

@@ -7,15 +7,15 @@
  * documents the files. */
 
 static struct {
-    int at_work, worker, top, lock, tasks, journal, has_directory;  /* active: this process is a range worker */
-    int64 place;                                   /* the task's position in the range */
+    int active, worker, top, lock, tasks, journal, has_directory;  /* active: this process is a range worker */
+    int64 position;                                   /* the task's position in the range */
     char task[TASK_BYTES], *name;
 } range;
 
 /* Append a record to the journal. Return whether it was written completely. */
-static int write_down(const char *what, const char *more) {
+static int append_journal(const char *what, const char *more) {
     char line[2048];
-    int length = snprintf(line, sizeof line, "\n%s %d %lld %s", what, range.worker, range.place, more);
+    int length = snprintf(line, sizeof line, "\n%s %d %lld %s", what, range.worker, range.position, more);
     if (length > (int)sizeof line - 3) length = sizeof line - 3;
     for (int i = 1; i < length; i++) if (line[i] == '\n') line[i] = '\t';
     memcpy(line + length, " .\n", 3);
@@ -23,61 +23,61 @@ static int write_down(const char *what, const char *more) {
 }
 
 static int has_directory(void) {
-    if (range.at_work && !range.has_directory) range.has_directory = mkdir(range.name, 0700) == 0 && chdir(range.name) == 0;
-    return !range.at_work || range.has_directory;
+    if (range.active && !range.has_directory) range.has_directory = mkdir(range.name, 0700) == 0 && chdir(range.name) == 0;
+    return !range.active || range.has_directory;
 }
 
 /* Turn the current, long-running task into a regular container, and leave the range. */
 static void leave_range(void) {
     char path[2 * TEXT_MAX];
     int lock = has_directory() ? open("spec", O_RDONLY | O_CREAT | O_CLOEXEC, 0600) : -1;
-    snprintf(path, sizeof path, "%s/%s", orders.containers, range.name);
-    self.lasts_at = 0;
+    snprintf(path, sizeof path, "%s/%s", config.containers, range.name);
+    self.long_running_at = 0;
     if (lock >= 0 && flock(lock, LOCK_EX) == 0 && dup3(lock, LOCK_FD, O_CLOEXEC) >= 0) {
         memset(buffer, ' ', EXIT_BYTES), buffer[EXIT_BYTES] = 0;
         record(".exit", ".exit", buffer), record_supervisor(), record_running();
-        if (renameat(range.top, range.name, AT_FDCWD, path) == 0 && write_down("lasts", orders.within)) range.at_work = 0;
+        if (renameat(range.top, range.name, AT_FDCWD, path) == 0 && append_journal("lasts", config.within)) range.active = 0;
     }
-    if (range.at_work) fail("it could have no directory of its own: %s", strerror(errno)), self.shut_down = 1, kill_all();
+    if (range.active) fail("cannot create the task's directory: %s", strerror(errno)), self.shut_down = 1, kill_all();
     else close(range.lock), close(range.tasks), close(range.journal), close(range.top), close(STATUS_FD);
     if (lock >= 0) close(lock);
 }
 
 /* Read the next task. The agent may truncate the file concurrently, in which case the record's last byte is 0. */
-static int take_task(void) {
-    int size = orders.task_bytes;
-    if (size > TASK_BYTES || now_ms(CLOCK_BOOTTIME) >= orders.until_ms) return 0;
+static int read_task(void) {
+    int size = config.task_bytes;
+    if (size > TASK_BYTES || now_ms(CLOCK_BOOTTIME) >= config.until_ms) return 0;
     if (read(range.tasks, range.task, size) != size || range.task[size - 1] != '.') return 0;
     for (char *at = range.task; *at; at += strlen(at) + 1) switch (*at) {
-        case 'p': range.place = strtoll(at + 1, NULL, 10); break;
+        case 'p': range.position = strtoll(at + 1, NULL, 10); break;
         case 'n': range.name = at + 1; break;
-        case 'l': snprintf(orders.label, TEXT_MAX, "%s", at + 1); break;
-        case 'V': if (!asked.has_session) add_variable(at + 1);
+        case 'l': snprintf(config.label, TEXT_MAX, "%s", at + 1); break;
+        case 'V': if (!request.has_session) add_variable(at + 1);
     }
-    return write_down("began", "");
+    return append_journal("began", "");
 }
 
-static void work(void) {
+static void run_tasks(void) {
     static __typeof__(self) new;
-    struct head head = asked.head;
+    struct head head = request.head;
     new = self;
-    while (range.at_work && take_task()) {
-        if (orders.guest) count_anew(), begin_within(range.task, orders.task_bytes - 1);
-        else start(words_asked());
-        self.lasts_at = now_ms(CLOCK_BOOTTIME) + orders.lasting_ms;
+    while (range.active && read_task()) {
+        if (config.guest) reset_counters(), start_guest(range.task, config.task_bytes - 1);
+        else start(request_argv());
+        self.long_running_at = now_ms(CLOCK_BOOTTIME) + config.lasting_ms;
         if (self.error[0] && self.child > 0) kill_all();
         if (self.child > 0 || self.phase == RUNNING) supervise();
         if (!finish() || self.error[0] || self.is_last) break;
-        if (self.out.pipe >= 0 || self.err.pipe >= 0) leave_writer();      /* the writer is blocked on this task's file */
+        if (self.out.pipe >= 0 || self.err.pipe >= 0) close_writer();      /* the writer is blocked on this task's file */
         int own[] = {self.out.pipe, self.out.file, self.out.times, self.err.pipe, self.err.file, self.err.times};
         for (size_t i = 0; i < sizeof own / sizeof *own; i++) if (own[i] >= 0) close(own[i]);
-        if (range.at_work && range.has_directory && fchdir(range.top) < 0) break;
-        self = new, asked.head = head, range.has_directory = 0;
+        if (range.active && range.has_directory && fchdir(range.top) < 0) break;
+        self = new, request.head = head, range.has_directory = 0;
     }
-    if (range.at_work) write_down("left", "");
+    if (range.active) append_journal("left", "");
 }
 
-static int work_off(const char *directory, const char *file, int first, int count) {
+static int run_workers(const char *directory, const char *file, int first, int count) {
     for (range.worker = first; count > 1 && fork() != 0;)      /* workers are siblings, because each kills all its descendants */
         if (++range.worker == first + count) {
             close(STATUS_FD), close(LOCK_FD);
@@ -85,11 +85,11 @@ static int work_off(const char *directory, const char *file, int first, int coun
             return 0;
         }
     if (chdir(directory) < 0) return 2;
-    prepare(), read_orders(file), read_command();
+    prepare(), read_config(file), read_command();
     range.lock = fcntl(LOCK_FD, F_DUPFD_CLOEXEC, LOCK_FD), range.tasks = fcntl(0, F_DUPFD_CLOEXEC, LOCK_FD);
     range.top = open(".", O_RDONLY | O_CLOEXEC), range.journal = open("journal", O_WRONLY | O_APPEND | O_CLOEXEC);
-    close(0), range.at_work = open("/dev/null", O_RDONLY) == 0;
-    if (orders.guest) watch_memory(), find_keeper(), join();
-    if (!self.error[0]) work();
+    close(0), range.active = open("/dev/null", O_RDONLY) == 0;
+    if (config.guest) watch_memory(), find_server(), join();
+    if (!self.error[0]) run_tasks();
     return 0;
 }

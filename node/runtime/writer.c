@@ -1,13 +1,13 @@
 /* Part of launch.c and supervise.c: the writer process, which runs as the job's user and copies the job's output to
  * that user's files. */
 
-static int take_groups(const char *text, gid_t *groups) {
+static int parse_groups(const char *text, gid_t *groups) {
     int count = 0;
     for (char *next; *text && count < GROUPS_MAX; text = *next ? next + 1 : next) groups[count++] = strtoul(text, &next, 10);
     return count;
 }
 
-static int has_become(uid_t uid, gid_t gid, const gid_t *groups, int count) {
+static int switch_user(uid_t uid, gid_t gid, const gid_t *groups, int count) {
     if (getuid() == uid && uid) return 1;          /* an unprivileged agent runs only its own user's jobs */
     if (setgroups(count, groups) < 0 || setresgid(gid, gid, gid) < 0 || setresuid(uid, uid, uid) < 0) return 0;
     if (uid == 0 || setuid(0) == 0) _exit(126);
@@ -15,7 +15,7 @@ static int has_become(uid_t uid, gid_t gid, const gid_t *groups, int count) {
 }
 
 /* Write all the data. Afterwards, errno is 0 on success and holds the error otherwise. */
-static void put(int fd, const char *data, ssize_t count) {
+static void write_all(int fd, const char *data, ssize_t count) {
     while (count > 0) {
         ssize_t done = write(fd, data, count);
         if (done < 0 && errno == EINTR) continue;
@@ -26,10 +26,10 @@ static void put(int fd, const char *data, ssize_t count) {
 }
 
 /* Receive up to `capacity` descriptors. Return 1 if nothing has arrived yet and the caller should retry. */
-static int receive(int link, int *files, int room, int flags) {
-    char byte = 0, control[CMSG_SPACE(HANDED_MAX * sizeof(int))];
+static int receive_fds(int link, int *files, int capacity, int flags) {
+    char byte = 0, control[CMSG_SPACE(PASSED_FDS_MAX * sizeof(int))];
     struct iovec data = {&byte, 1};
-    struct msghdr message = {.msg_iov = &data, .msg_iovlen = 1, .msg_control = control, .msg_controllen = CMSG_LEN(room * sizeof(int))};
+    struct msghdr message = {.msg_iov = &data, .msg_iovlen = 1, .msg_control = control, .msg_controllen = CMSG_LEN(capacity * sizeof(int))};
     ssize_t count = recvmsg(link, &message, MSG_CMSG_CLOEXEC | flags);
     if (count < 0 && (errno == EAGAIN || errno == EINTR)) return 1;
     struct cmsghdr *header = count > 0 ? CMSG_FIRSTHDR(&message) : NULL;
@@ -39,23 +39,23 @@ static int receive(int link, int *files, int room, int flags) {
 
 static void write_files(int link, int *from, int *back) {
     static char buffer[1 << 16];
-    int files[2] = {-1, -1}, told[2] = {0, 0}, waiting = 1;
+    int files[2] = {-1, -1}, reported[2] = {0, 0}, waiting = 1;
     while (from[0] >= 0 || from[1] >= 0) {
         struct pollfd fds[] = {{from[0], POLLIN, 0}, {from[1], POLLIN, 0}, {waiting ? link : -1, POLLIN, 0}};
         if (poll(fds, 3, -1) < 0 && errno != EINTR) _exit(1);
         for (int i = 0; i < 2; i++) {
             if (!fds[i].revents) continue;
             ssize_t count = read(from[i], buffer, sizeof buffer);
-            if (waiting) waiting = receive(link, files, 2, MSG_DONTWAIT); /* the files may have just been opened */
+            if (waiting) waiting = receive_fds(link, files, 2, MSG_DONTWAIT); /* the files may have just been opened */
             if (count <= 0) { close(from[i]), from[i] = -1; continue; }
             errno = 0;
-            if (files[i] >= 0) put(files[i], buffer, count);
+            if (files[i] >= 0) write_all(files[i], buffer, count);
             int reason = errno;
-            put(back[i], buffer, count);
-            if (reason && !told[i]++)
-                dprintf(back[i], "fofoca: its output file can't be written: %s; `fofoca logs` has it all\n", strerror(reason));
+            write_all(back[i], buffer, count);
+            if (reason && !reported[i]++)
+                dprintf(back[i], "fofoca: cannot write the output file: %s. Use `fofoca logs` to read the output.\n", strerror(reason));
         }
-        if (waiting && fds[2].revents) waiting = receive(link, files, 2, MSG_DONTWAIT);
+        if (waiting && fds[2].revents) waiting = receive_fds(link, files, 2, MSG_DONTWAIT);
     }
     int own[] = {files[0], files[1], link, back[0], back[1]};      /* flush to network file systems before the exit is reported */
     for (int i = 0; i < 5; i++) if (own[i] >= 0) close(own[i]);
