@@ -51,7 +51,7 @@ enum { GROUPS_MAX = 16, USAGE = 2, NOT_JOINED = 126, NOT_EXECUTABLE = 126, NOT_F
 
 extern void lxc_container_new(void) __attribute__((weak));   /* defined only in LXC's own programs */
 
-static int groups[GROUPS_MAX], count, joined, enters, first, is_set_up, killed_by, ready = -1;
+static int groups[GROUPS_MAX], count, joined, is_attach, first, is_set_up, killed_by, ready = -1;
 static pid_t monitor;
 static const char *workdir, *owner;
 
@@ -100,8 +100,8 @@ int ioctl(int fd, unsigned long request, ...) {    /* lxc-attach opens a new ter
     return result;
 }
 
-__attribute__((constructor)) static void begin(void) {
-    const char *list = getenv("FOFOCA_GROUPS"), *own = getenv("FOFOCA_MONITOR"), *told = getenv("FOFOCA_READY");
+__attribute__((constructor)) static void on_load(void) {
+    const char *list = getenv("FOFOCA_GROUPS"), *monitor_list = getenv("FOFOCA_MONITOR"), *ready_path = getenv("FOFOCA_READY");
     const char *made = getenv("FOFOCA_MADE");
     int monitors[GROUPS_MAX], pipe = made ? atoi(made) : -1;
     char byte;
@@ -112,13 +112,13 @@ __attribute__((constructor)) static void begin(void) {
     if (*list == '?') _exit(USAGE);
     if (made && (read(pipe, &byte, 1) != 1 || close(pipe) < 0)) _exit(NOT_JOINED);
     count = open_all(list, groups);
-    int number = own ? open_all(own, monitors) : 0;
+    int number = monitor_list ? open_all(monitor_list, monitors) : 0;
     if (join(monitors, number) < 0) _exit(NOT_JOINED);
     while (number) close(monitors[--number]);
-    enters = !told, workdir = getenv("FOFOCA_WORKDIR");
-    if (enters) owner = getenv("FOFOCA_OWNER"), give_pipes_to_owner();
-    if (enters) return;                            /* lxc-attach re-executes itself and needs the variables again */
-    if ((ready = open(told, O_WRONLY | O_NONBLOCK | O_CLOEXEC)) < 0) _exit(NOT_JOINED);
+    is_attach = !ready_path, workdir = getenv("FOFOCA_WORKDIR");
+    if (is_attach) owner = getenv("FOFOCA_OWNER"), give_pipes_to_owner();
+    if (is_attach) return;                            /* lxc-attach re-executes itself and needs the variables again */
+    if ((ready = open(ready_path, O_WRONLY | O_NONBLOCK | O_CLOEXEC)) < 0) _exit(NOT_JOINED);
     unsetenv("LD_PRELOAD"), unsetenv("FOFOCA_GROUPS"), unsetenv("FOFOCA_MONITOR"), unsetenv("FOFOCA_READY"), unsetenv("FOFOCA_MADE");
 }
 
@@ -138,7 +138,7 @@ int faccessat(int directory, const char *path, int mode, int flags) {
 }
 
 /* Set a sysctl. Errors are ignored, because the kernel may not have the setting. */
-static void set(const char *path, const char *value) {
+static void set_sysctl(const char *path, const char *value) {
     int fd = open(path, O_WRONLY | O_CLOEXEC);
     if (fd >= 0 && write(fd, value, strlen(value)) < 0) { /* best effort */ }
     if (fd >= 0) close(fd);
@@ -147,8 +147,8 @@ static void set(const char *path, const char *value) {
 int unshare(int flags) {
     int done = join_once() < 0 ? -1 : syscall(SYS_unshare, flags);
     if (done == 0 && flags & CLONE_NEWNET && getpid() == 1) {  /* /proc/sys becomes read-only later */
-        set("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
-        set("/proc/sys/net/ipv4/ping_group_range", "0 65535");
+        set_sysctl("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
+        set_sysctl("/proc/sys/net/ipv4/ping_group_range", "0 65535");
     }
     return done;
 }
@@ -172,9 +172,9 @@ pid_t fork(void) {
 int execvp(const char *name, char *const arguments[]) {
     static int (*real)(const char *, char *const[]);
     if (!real) real = (int (*)(const char *, char *const[]))dlsym(RTLD_NEXT, "execvp");
-    if (enters && is_set_up && workdir && chdir(workdir) < 0) { /* missing or inaccessible: stay in / */ }
+    if (is_attach && is_set_up && workdir && chdir(workdir) < 0) { /* missing or inaccessible: stay in / */ }
     int done = real(name, arguments), reason = errno;
-    if (!enters || !is_set_up) return errno = reason, done;
+    if (!is_attach || !is_set_up) return errno = reason, done;
     if (reason == ENOENT && strchr(name, '/') && access(name, F_OK) == 0)
         dprintf(2, "fofoca: %s can't be executed: what it is run by is not in the container\n", name);
     else if (reason == ENOENT) dprintf(2, "fofoca: the container has no command %s\n", name);
@@ -184,12 +184,12 @@ int execvp(const char *name, char *const arguments[]) {
 
 /* Record the signal that killed PID 1, because lxc-execute would only exit with code 1. */
 pid_t waitpid(pid_t pid, int *status, int how) {
-    int ending = 0, ended = syscall(SYS_wait4, pid, &ending, how, NULL);
-    if (ended > 0 && first && getpid() == monitor) killed_by = WIFSIGNALED(ending) ? WTERMSIG(ending) : 0;
-    if (status && ended > 0) *status = ending;
+    int child_status = 0, ended = syscall(SYS_wait4, pid, &child_status, how, NULL);
+    if (ended > 0 && first && getpid() == monitor) killed_by = WIFSIGNALED(child_status) ? WTERMSIG(child_status) : 0;
+    if (status && ended > 0) *status = child_status;
     return ended;
 }
 
-__attribute__((destructor)) static void end(void) {
+__attribute__((destructor)) static void on_exit_of_monitor(void) {
     if (killed_by && getpid() == monitor) _exit(128 + killed_by);
 }
