@@ -147,4 +147,4 @@ def _render(
         for each in additional:
             response.add_rrset(renderer.ADDITIONAL, each, want_shuffle=False)
     response.write_header()
-    return response.get_wire()
+    return bytes(response.get_wire())
