@@ -123,6 +123,10 @@ class RevokedToken(BadToken):
     """The token was valid, and has been revoked."""
 
 
+class UserSuspended(BadToken):
+    """An operator has suspended the caller, so neither their tokens nor their local account are accepted."""
+
+
 class ExpiredToken(BadToken):
     """The token was valid, and has expired."""
 

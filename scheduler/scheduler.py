@@ -148,6 +148,7 @@ class Scheduler(Queries):
             events.EndOrphans: node.on_end_orphans,
             events.SetSetting: self.parts.settings.on_set,
             events.VolumesMoved: lambda _, event: self.parts.job_policy.volumes.update(event.nodes),
+            events.SuspensionsChanged: self._suspensions_changed,
             events.MemberUp: self._member,
             events.MemberDown: self._member,
             events.MemberFailed: self._member,
@@ -176,6 +177,16 @@ class Scheduler(Queries):
     def _containers(self, fx: Effects, event: events.ContainerEvents) -> None:
         for each in event.events:
             self._events[type(each)](fx, each)
+
+    def _suspensions_changed(self, fx: Effects, event: events.SuspensionsChanged) -> None:
+        parts = self.parts
+        changed = parts.job_policy.suspended ^ event.users
+        if changed:
+            parts.job_policy.suspended = event.users
+            parts.sites.on_suspensions(fx, changed)
+            parts.services.on_suspensions(fx, changed)
+            parts.schedules.on_suspensions(fx, changed)
+            parts.home.on_suspensions(fx)
 
     def _member(
         self, fx: Effects, event: events.MemberUp | events.MemberDown | events.MemberFailed | events.MemberLeft

@@ -332,6 +332,7 @@ class Agent:
         driver.enqueue(machine.restore(trio.current_time(), time.time(), rows))
         for event in ranges:  # before their homes can ask, and hear that this node knows nothing of them
             driver.post(event)
+        base.suspensions.follow(driver.post)
         base.volumes.follow(machine, driver.post)
         if timeline is not None:
             driver.enqueue(machine.handle(trio.current_time(), timeline))
@@ -369,6 +370,7 @@ class Agent:
         nursery.start_soon(base.events.run)
         nursery.start_soon(base.tokens.keep)
         nursery.start_soon(base.tokens.tell_again)
+        nursery.start_soon(base.suspensions.retry)
         base.members.connect(parts.sites.follow, lambda name: nursery.start_soon(greet, name))
         nursery.start_soon(base.members.homes.keep)
         nursery.start_soon(base.volumes.run)
@@ -468,6 +470,7 @@ class Agent:
         """Send a node that appeared what it may have missed, keys first, because it can read nothing without them."""
         if base.key_rotation is not None:
             await base.key_rotation.tell(name)
+        await base.suspensions.sync(name)
         await parts.sites.call_handlers.compare(name)
         await base.images.tell(name)
         await base.registries.tell(name)

@@ -64,6 +64,7 @@ from node.peers.gossip import GossipService, GossipSettings
 from node.peers.gossip_throttle import GossipThrottle
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers, body_sealer
+from node.peers.suspensions import Suspensions
 from node.peers.token_register import TokenRegister
 from node.protection.own_part import OwnPart
 from node.protection.protection import Protection
@@ -92,6 +93,7 @@ class BaseParts:
     members: Members
     events: ClusterEvents
     tokens: TokenRegister
+    suspensions: Suspensions
     images: ImageExchange
     registries: SharedRegistries
     volumes: OwnVolumes
@@ -186,6 +188,7 @@ class Assembly:
             members=members,
             events=events,
             tokens=TokenRegister(self._directory.tokens, peers, members.alive),
+            suspensions=Suspensions(self._directory.suspensions, peers, members.alive),
             images=await self._images(peers, members, client),
             registries=SharedRegistries(allowed, client, peers, members.alive),
             volumes=volumes,

@@ -46,6 +46,8 @@ class DataDirectory:
         """How much room operators give them (node.volumes.rooms)."""
         self.tokens = root / "tokens"
         """Tokens that were shown or revoked (node.peers.token_register)."""
+        self.suspensions = root / "suspensions"
+        """The list of suspended users (node.peers.suspensions)."""
         self.images = root / "images"
         """The image store (node.images)."""
         self.containers = root / "containers"

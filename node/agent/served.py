@@ -46,7 +46,10 @@ def services(config: AgentConfig, base: BaseParts, parts: SchedulerParts, addres
         number=lambda: parts.number,
         cluster=config.cluster.name,
         version=version(),
-        authenticator=Authenticator(base.gossip.key_ring, base.tokens, partial(_tell_first_use, base.events)),
+        authenticator=Authenticator(
+            base.gossip.key_ring, base.tokens, partial(_tell_first_use, base.events), base.suspensions
+        ),
+        suspensions=base.suspensions,
         tokens=base.tokens if base.gossip.key_ring is not None else None,
         jobs=parts.home,
         logs=parts.runner.logs,

@@ -40,6 +40,7 @@ from node.api import (  # noqa: F401 (each declares the requests that it answers
     trends,
     update_job,
     usage,
+    users,
     volumes,
 )
 from node.api.metrics import Monitoring

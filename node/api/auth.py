@@ -21,7 +21,8 @@ from dataclasses import replace
 import trio
 
 from cluster import KeyRing
-from node.errors import BadToken, InvalidValue, MalformedToken, NotPermitted, RevokedToken
+from node.errors import BadToken, InvalidValue, MalformedToken, NotPermitted, RevokedToken, UserSuspended
+from node.peers.suspensions import Suspensions
 from node.peers.token_register import TokenRegister
 from node.rhythm import rest
 from node.security.tokens import Claims, Principal, Role, Tokens, check_user_name
@@ -44,11 +45,13 @@ class Authenticator:
         key_ring: KeyRing | None,
         register: TokenRegister | None = None,
         first_seen: Callable[[Claims], None] = lambda claims: None,
+        suspensions: Suspensions | None = None,
     ) -> None:
         """`register`: which tokens are revoked, and which were shown; `first_seen`: called with each new one."""
         self._ring = key_ring
         self._register = register
         self._first_seen = first_seen
+        self._suspensions = suspensions
         self._revision = 0
         self._keys: tuple[bytes, ...] = ()
         self._tokens = Tokens()
@@ -74,7 +77,16 @@ class Authenticator:
         if self._ring is None:
             raise MalformedToken("this node has no cluster key, so no token is any good here")
         self._follow(self._ring)
-        return self._verify(token)
+        principal = self._verify(token)
+        self.check_not_suspended(principal)
+        return principal
+
+    def check_not_suspended(self, principal: Principal) -> None:
+        """Raise UserSuspended for a suspended user. Administrators are exempt, so that nobody can lock them out."""
+        if self._suspensions is not None and not principal.admin and self._suspensions.get(principal.name):
+            raise UserSuspended(
+                f"user {principal.name} is suspended; ask an operator to run `fofoca user resume {principal.name}`"
+            )
 
     @contextmanager
     def while_good(self, headers: Mapping[str, str]) -> Iterator[None]:

@@ -32,6 +32,7 @@ from node.errors import (
     PeerUnreachable,
     TooLarge,
     UnknownImage,
+    UserSuspended,
     WouldWait,
     shorten,
 )
@@ -68,6 +69,7 @@ _KINDS: list[tuple[type[Exception], int, str, str]] = [
     (UnknownImage, 400, "unknown-image", "No such image"),
     (InvalidValue, 400, "invalid-value", "A value can't be taken"),
     (InvalidSpec, 400, "invalid-value", "A value can't be taken"),
+    (UserSuspended, 403, "not-permitted", "Not yours to do"),
     (BadToken, 401, "bad-token", "Who calls?"),
     (BadSeal, 401, "bad-seal", "Not of this cluster"),
     (NotPermitted, 403, "not-permitted", "Not yours to do"),

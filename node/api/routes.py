@@ -196,6 +196,7 @@ class Resource:
         forwarded = principal is not None
         if principal is None:
             principal = self._services.authenticator.principal(request.headers, request.scope.get("state") or {})
+        self._services.authenticator.check_not_suspended(principal)
         if principal.role is Role.DOOR and not route.door:
             raise NotPermitted("tokens of role door open the request door alone")
         if route.operators and not principal.operator:

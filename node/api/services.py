@@ -23,6 +23,7 @@ from node.errors import Busy
 from node.events.cluster import ClusterEvents
 from node.joining.invitations import Invitations
 from node.machine.timings import Measures
+from node.peers.suspensions import Suspensions
 from node.peers.token_register import TokenRegister
 from scheduler.model.job import JobSpec
 
@@ -98,6 +99,7 @@ class Services:
     load: LoadWatch
     registries: SharedRegistries
     volumes: OwnVolumes
+    suspensions: Suspensions
     exec_sessions: ExecSessions
     sites: SiteDirectory
     services: ServiceControl

@@ -4,18 +4,27 @@ from __future__ import annotations
 
 import time
 
+import msgspec
+
 from node.api import node_documents
 from node.api.documents import TokenDocument
 from node.api.forward import from_all
 from node.api.render import shown
 from node.api.request import RequestContext
 from node.api.routes import MISSING, route
+from node.api.users import WorkloadsDocument, workloads
 from node.errors import InvalidValue, NotFound, PeerUnreachable
 from node.peers.token_register import TokenRegister
 from node.security.tokens import ID, LIFETIME_S_MAX, Role
 from scheduler.model.notice import NoticeKind
 
 PATH = "/v1/tokens"
+
+
+class RevokedTokenDocument(TokenDocument, frozen=True, kw_only=True):
+    """A revoked token. `workloads`: those of its user, which keep running. It is absent if the user is unknown."""
+
+    workloads: WorkloadsDocument | msgspec.UnsetType = msgspec.UNSET
 
 
 @route("GET /v1/tokens", headers=MISSING)
@@ -25,7 +34,7 @@ async def list_tokens(context: RequestContext) -> list[TokenDocument]:
 
 
 @route("DELETE /v1/tokens/{token}", status=202, headers=MISSING)
-async def revoke(context: RequestContext) -> TokenDocument:
+async def revoke(context: RequestContext) -> RevokedTokenDocument:
     """Have a token open nothing any more, on any node: one's own, or as an administrator anybody's.
 
     Who holds no list of tokens can't say that there is none of an id: administrators revoke what nobody has seen.
@@ -41,9 +50,10 @@ async def revoke(context: RequestContext) -> TokenDocument:
         raise NotFound(f"no token of yours with the id {id_} has been used; administrators can revoke it")
     token = token or _unseen(id_)
     silent = await _register(context).revoke(id_, token.expires_unix_s)
+    running = await workloads(context, token.name) if token.name else msgspec.UNSET
     context.missing = [*silent, *node_documents.others(context.services)[1]]
     context.tell(NoticeKind.TOKEN_REVOKED, f"token {id_}{f' of {token.name}' if token.name else ''} is revoked")
-    return token
+    return RevokedTokenDocument(**msgspec.structs.asdict(token), workloads=running)
 
 
 def _unseen(id_: str) -> TokenDocument:

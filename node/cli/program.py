@@ -58,6 +58,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "node": ("check", "Operation", "Check this host; back up and repair its ledger."),
     "keys": ("access", "Operation", "Make, list and change the cluster's keys."),
     "token": ("access", "Operation", "Make tokens for users."),
+    "user": ("users", "Operation", "Suspend and resume users."),
     "lab": ("lab", "Trying things out", "Run a cluster of many nodes on this machine."),
     "sim": ("sim", "Trying things out", "Simulate clusters in virtual time."),
     "slurm": ("slurm", "Jobs", "Have Slurm's commands: sbatch, squeue, srun ..."),

@@ -135,16 +135,18 @@ class MapExchange(Generic[E]):
         """Tell all nodes these entries, and take over what they answer with: all that they know."""
         await of_all(self._alive(), lambda node: self._exchange(node, entries))
 
-    async def tell(self, node: str) -> None:
-        """Exchange everything with a node that appeared."""
-        await self._exchange(node, self._map.entries())
+    async def tell(self, node: str) -> bool:
+        """Exchange everything with a node that appeared; return whether it responded."""
+        return await self._exchange(node, self._map.entries())
 
-    async def _exchange(self, node: str, entries: Iterable[E]) -> None:
+    async def _exchange(self, node: str, entries: Iterable[E]) -> bool:
         try:
             answer = await self._peers.call(node, self._method, encode(entries), TELL_TIMEOUT_S)
             await self.take(self._map.decode(answer))
         except (PeerError, Busy, ValueError) as error:  # it is told again when it comes up the next time
             log.info("a node was not told", what=self._method, node=node, why=str(error))
+            return False
+        return True
 
     async def _on_entries(self, sender: str, payload: bytes) -> bytes:
         await self.take(self._map.decode(payload))

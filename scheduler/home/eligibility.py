@@ -29,6 +29,7 @@ from scheduler.model.job import JobSpec, OnLost, PendingReason
 from scheduler.model.messages import SingletonAnswer, SingletonQuery, WatchedJobStatus
 from scheduler.model.spec.queueing import After, Dependency, Unmet
 from scheduler.model.timeline import timeline_of
+from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.shared import Part, Shared
 
 RECHECK_S = 60.0
@@ -183,6 +184,8 @@ class Eligibility(Part):
         elif held:
             holder = "an operator" if held == OPERATOR else "its owner"
             yield PendingReason("hold", f"held by {holder} (`fofoca release {job.id}` lets it start)")
+        if job.record.owner in self._job_policy.suspended:
+            yield PendingReason("hold", OWNER_SUSPENDED)
         if queueing.begin_unix_s > self._clock.unix_s(fx.now):
             self._wakes.append(self._clock.to_monotonic(queueing.begin_unix_s))
             text = f"not to begin before {format_time(queueing.begin_unix_s)}"

@@ -199,6 +199,11 @@ class Home(Part):
         self._review_unfinished(fx)
         self.reserved_nodes.look(fx)
 
+    def on_suspensions(self, fx: Effects) -> None:
+        """Hold the waiting jobs of suspended users, and release those of resumed users."""
+        self._review_unfinished(fx)
+        self.requeues.stop_suspended(fx)
+
     def _review_unfinished(self, fx: Effects) -> None:
         """What the cluster's settings say of jobs has changed."""
         for job in self._jobs.values():

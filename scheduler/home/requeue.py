@@ -25,6 +25,7 @@ from scheduler.model.messages import Evict, PreemptDeclined, PreemptTasks
 from scheduler.model.notice import NoticeKind
 from scheduler.model.task import AllocationId
 from scheduler.model.wording import PREEMPTED_ON
+from scheduler.settings.job_policy import OWNER_SUSPENDED
 
 
 class Requeues(HomePart):
@@ -53,6 +54,14 @@ class Requeues(HomePart):
             put_task(fx, job.id, index, job.tasks[index])
             self._attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
             fx.job_changed(job.id)
+
+    def stop_suspended(self, fx: Effects) -> None:
+        """Requeue suspended users' jobs of kind `service`, which never finish. Running batch tasks may finish."""
+        for job in self._jobs.values():
+            if job.record.owner in self._job_policy.suspended and job.spec.kind is JobKind.SERVICE:
+                self._handovers.end_all(job)
+                for index in list(job.live):
+                    self.requeue(fx, job, index, OWNER_SUSPENDED, again=True)
 
     def on_evict(self, fx: Effects, node: str, evict: Evict) -> None:
         for id_ in evict.ids:

@@ -132,6 +132,12 @@ class VolumesMoved(Event, frozen=True, gc=False):
     nodes: dict[str, str]
 
 
+class SuspensionsChanged(Event, frozen=True, gc=False):
+    """The set of suspended users has changed. `users` is the complete new set."""
+
+    users: frozenset[str]
+
+
 class BeginTimeline(Event, frozen=True, gc=False):
     """The shell: this home's ledger may not know all ids that were given out, so new ones begin at `first`.
 

@@ -111,6 +111,15 @@ class ScheduleController(Part):
         """A moment has come, or votes are missing."""
         self._touched[key] = None
 
+    def on_suspensions(self, fx: Effects, users: frozenset[str]) -> None:
+        """Review the schedules of users who were suspended or resumed. As after a pause, missed runs are dropped."""
+        for schedule in self.definitions.all():
+            if schedule.owner in users:
+                self._touched[schedule.key] = None
+                if schedule.keeper == self._me and schedule.owner not in self._job_policy.suspended:
+                    done = max(schedule.done, int(self._wall.unix_s(fx.now)))
+                    self.definitions.write(fx, schedule.key, replace(schedule, done=done), noted=True)
+
     def on_vote_asked(self, fx: Effects, keeper: str, asked: VoteAsked) -> None:
         """Vote, unless this node does not know the schedule yet, or for it that moment is far from now."""
         key = asked.schedule
@@ -232,7 +241,8 @@ class ScheduleController(Part):
         if schedule.overlap is Overlap.REPLACE:
             newest = max(((each.unix_s, each.job) for each in schedule.runs if each.job), default=(0, 0))
             self._jobs.end(fx, *(id_ for id_, moment in self._runs.get(key, {}).items() if (moment, id_) < newest))
-        if schedule.keeper == self._me and not schedule.paused and self.definitions.can_keep(self._me):
+        paused = schedule.paused or schedule.owner in self._job_policy.suspended
+        if schedule.keeper == self._me and not paused and self.definitions.can_keep(self._me):
             self._look(fx, schedule, unix_s)
         else:
             self._ballots.pop(key, None)

@@ -21,6 +21,7 @@ from scheduler.model.spec.part import require
 from scheduler.model.validate import validate
 from scheduler.schedules.controller import ScheduleController
 from scheduler.schedules.times import Times, canonical
+from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.shared import Part, Shared
 
 BYTES_MAX = 256 << 10
@@ -102,6 +103,8 @@ class ScheduleRequests(Part):
         return self._view_of(self._definitions.known(key), unix_s)
 
     def _view_of(self, schedule: Schedule, unix_s: float) -> ScheduleView:
+        if schedule.owner in self._job_policy.suspended:
+            return ScheduleView(replace(schedule, paused=True), 0, OWNER_SUSPENDED)
         if schedule.paused:
             return ScheduleView(schedule, 0, "only an operator can resume it" if schedule.paused_by_operator else "")
         times = Times(schedule.every, schedule.timezone, schedule.born)

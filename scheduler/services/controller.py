@@ -34,7 +34,7 @@ from scheduler.services.endings import may_end
 from scheduler.services.instance_spec import fits_where, instance_spec, share_files, spread_over
 from scheduler.services.instances import InstanceTable
 from scheduler.services.observation import ServiceObserver
-from scheduler.settings.job_policy import PRIORITY_MAX
+from scheduler.settings.job_policy import OWNER_SUSPENDED, PRIORITY_MAX
 from scheduler.settings.shared import Part, Shared
 from scheduler.sites.site_state import HomeJobs
 
@@ -143,6 +143,16 @@ class ServiceController(Part):
         self.table.on_forgotten(node)
         self._executor.instances.on_forgotten(node)
 
+    def on_suspensions(self, fx: Effects, users: frozenset[str]) -> None:
+        """Review the services of users who were suspended or resumed."""
+        for service in self.definitions.all():
+            if service.owner in users:
+                self._touched[service.key] = True
+                # Instances stopped for a suspension must not count as a failed or stuck rollout.
+                progress = self.progress(service.key)
+                progress.served, progress.reached, progress.pause_until_s = 0, 0, 0.0
+                progress.reached_s = fx.now
+
     def on_keeper_timer(self, fx: Effects, key: str) -> None:
         """A service's keeper has been away for long enough: another one takes its place."""
         if text := self.definitions.succeed(fx, key):
@@ -202,8 +212,19 @@ class ServiceController(Part):
             # Only the keeper starts instances: those of this home that have no container are not tried again.
             self._jobs.end(fx, *(job.id for job in own if phase_of(job.task(0)) is Phase.WAITING))
             self.definitions.await_keeper(fx, service)
+        elif service.owner in self._job_policy.suspended:
+            self._stop_all(fx, service)
         elif self.table.settled:
             self._steer(fx, service)
+
+    def _stop_all(self, fx: Effects, service: Service) -> None:
+        """Stop every instance of a suspended user's service. The definition does not change."""
+        progress = self.progress(service.key)
+        instances = self.observer.instances(service, self.own_jobs(service.key), fx.now)
+        self._stop(fx, service, [each for each in instances if not each.leaving], OWNER_SUSPENDED)
+        progress.left = list(dict.fromkeys(progress.left))
+        if instances:
+            self._timers.set(("service", service.key), fx.now + LOOK_S)
 
     def _steer(self, fx: Effects, service: Service) -> None:
         key, progress = service.key, self.progress(service.key)
@@ -322,7 +343,7 @@ class ServiceController(Part):
         nodes = [progress.left.pop(0)] if progress.left else [*self._view.place(spec.request, requirements(spec), 1, 0)]
         return [Constraint("node", Operator.IN, tuple(nodes), soft=True)] if nodes else []
 
-    def _stop(self, fx: Effects, service: Service, chosen: list[RolloutInstance]) -> None:
+    def _stop(self, fx: Effects, service: Service, chosen: list[RolloutInstance], why: str = "") -> None:
         told = {each.id.job: (node, each.id) for node, each in self.table.of_service(service.key)}
         progress = self.progress(service.key)
         own = progress.jobs
@@ -333,7 +354,7 @@ class ServiceController(Part):
                 self._jobs.end(fx, each.job)
             elif each.job in told and self.definitions.known_by(told[each.job][0]):
                 node, id_ = told[each.job]
-                fx.send(node, StopInstance(service.key, id_, f"its service runs version {service.version}"))
+                fx.send(node, StopInstance(service.key, id_, why or f"its service runs version {service.version}"))
 
     def _ended(self, progress: ServiceProgress, job: Job) -> None:
         """An instance's job is over. One that was not cancelled has failed for good."""

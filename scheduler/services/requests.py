@@ -52,6 +52,7 @@ from scheduler.services.projects import (
     project_of,
     untagged,
 )
+from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.shared import Part, Shared
 
 WARNINGS_MAX = 5
@@ -140,6 +141,8 @@ class ServiceRequests(Part):
         state = _state_of(service, instances)
         if keeper and state is ServiceState.HEALTHY:
             doing = "" if service.replicas else "nothing is left to run"
+        if service.owner in self._job_policy.suspended:
+            doing = OWNER_SUSPENDED
         return ServiceView(service, state, instances, leaving, doing, progress.revision)
 
     def views(self, owner: str, now: float) -> list[ServiceView]:

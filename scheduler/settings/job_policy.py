@@ -27,6 +27,7 @@ from scheduler.settings.store import ClusterSettings
 
 NODE = "node"
 PRIORITY_MAX = 1_000_000
+OWNER_SUSPENDED = "an operator has suspended its owner"
 RESERVED_AS = "reserved as"
 """So begins the refusal of a node that is kept for others, in earlier releases too."""
 
@@ -40,11 +41,18 @@ class JobPolicy:
         self.wall = wall
         self.volumes: dict[str, str] = {}
         """On which node each own volume lies, by OWNER/NAME."""
+        self.suspended: frozenset[str] = frozenset()
+        """The users for whom nothing may start."""
 
     # --- when a job is taken
 
     def apply(self, owner: str, spec: JobSpec, unix_s: float) -> JobSpec:
-        """Return the job as it is to be queued; InvalidSpec for what this owner may not have."""
+        """Return the job as it is to be queued; InvalidSpec for what this owner may not have.
+
+        Raises NotPossible if the owner is suspended.
+        """
+        if owner in self.suspended:
+            raise NotPossible(f"{OWNER_SUSPENDED}; an operator can undo this with `fofoca user resume`")
         spec = self.at_its_volumes(owner, spec)
         queueing = spec.queueing
         account = self._account(owner, queueing.account, named_anyhow=spec.script is not None)

@@ -200,6 +200,18 @@ class SiteController(Part):
             self._steps.stop(fx, kept)
             self._steps.arm(kept)
 
+    def on_suspensions(self, fx: Effects, users: frozenset[str]) -> None:
+        """Stop the sites of those of these users who are now suspended, and start the others' always-on sites."""
+        for kept in self._sites.values():
+            if kept.site.owner not in users:
+                continue
+            if kept.site.owner in self._job_policy.suspended:
+                if kept.phase in UP:
+                    self._steps.stop(fx, kept)
+                    self._steps.arm(kept)
+            elif kept.phase is SitePhase.ASLEEP and kept.wanted:
+                self._timers.set(("site", kept.site.key), fx.now)
+
     def on_restart(self, fx: Effects, event: RestartSite) -> SiteView:
         """Replace its container without a gap, or end it where it is frozen; raises UnknownSite."""
         kept = self._sites.get_kept(event.key)

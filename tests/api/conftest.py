@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any
 
@@ -27,6 +30,7 @@ from node.images.eviction import UnusedImage
 from node.images.store import Image
 from node.machine.trends import Trend
 from node.peers.rpc import Peers, body_sealer
+from node.peers.suspensions import Suspensions
 from node.peers.token_register import TokenRegister
 from node.runtime.log_times import Note
 from node.security.tokens import Tokens
@@ -70,6 +74,7 @@ class FakeJobs:
 
     def __init__(self, name: str, number: int, others: list[tuple[str, int]]) -> None:
         self.machine = self
+        self.parts = SimpleNamespace(schedules=SimpleNamespace(definitions=SimpleNamespace(all=lambda owner: [])))
         self.name, self.number, self.others = name, number, others
         self.specs: dict[int, tuple[str, JobSpec]] = {}
         self.held: list[JobSummary] = []
@@ -465,12 +470,16 @@ def _make_node(
     states: dict[str, str] = {}
     alive = lambda: [other for other, _ in numbers if other != name and f"{other}:8642" not in wire.cut]  # noqa: E731
     tokens = TokenRegister(None, peers, alive)
+    folder = TemporaryDirectory()
+    suspensions = Suspensions(Path(folder.name) / "suspensions", peers, alive)
+    weakref.finalize(suspensions, folder.cleanup)
     services = Services(
         node=name,
         number=lambda: number,
         cluster="test",
         version="0",
-        authenticator=Authenticator(None if key is None else KeyRing(key), tokens),
+        authenticator=Authenticator(None if key is None else KeyRing(key), tokens, suspensions=suspensions),
+        suspensions=suspensions,
         tokens=tokens if key is not None else None,
         jobs=jobs,
         logs=logs,
@@ -486,10 +495,14 @@ def _make_node(
         services=SimpleNamespace(all_of=lambda owner: []),
         registries=None,  # tests of these routes bring their own, or have a lab
         exec_sessions=None,
-        sites=None,
+        sites=SimpleNamespace(all_of=_no_sites),
         events=_events(peers, wire, [other for other, _ in numbers if other != name]),
     )
     return FakeNode(services, build(services), jobs, logs, images, peers, states)
+
+
+async def _no_sites(_owner: str) -> tuple[list[object], list[str]]:
+    return [], []
 
 
 def _events(peers: Peers, wire: Wire, others: list[str]) -> ClusterEvents:

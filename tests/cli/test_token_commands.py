@@ -47,3 +47,11 @@ def test_a_token_is_revoked_by_itself_and_never_told_again(
         told = fofoca(*words)
         assert told.code == 2
         assert not any(part in told.out + told.err for part in (token[:12], token[5:15], token[-10:])), told.err
+
+
+def test_revoke_lists_workloads_that_keep_running(fofoca: Callable[..., Any], agent: Any) -> None:
+    workloads = {"schedules": ["tick"], "services": ["web"], "sites": [], "jobs": [1001], "more_jobs": True}
+    agent.prepare("DELETE", "/v1/tokens/3fa9c1", {**TOKEN, "workloads": workloads})
+    printed = fofoca("token", "revoke", "3fa9c1").err
+    assert "  schedules: tick\n  services: web\n  jobs: 1001 and more\n" in printed
+    assert "`fofoca user suspend ana`" in printed

@@ -84,3 +84,28 @@ def test_what_the_manual_has_one_try_works(fofoca: CommandLine, tmp_path: Path) 
     finally:
         subprocess.run([FOFOCA, "lab", "down"], env=environment, capture_output=True, check=False)
     assert "succeeded" in said["fofoca schedule show tick"]
+
+
+def test_suspension_stops_a_user_s_workloads_and_survives_a_restart(lab: CommandLine) -> None:
+    ana = CommandLine(lab.lab, {"FOFOCA_TOKEN": lab.ok("token", "create", "ana").out.strip()})
+    small = ("--image", "busybox", "--cpu", "10m", "--memory", "16M")
+    ana.ok("submit", "--every", "daily", "--name", "nightly", *small, "--", "date")
+    ana.ok("service", "deploy", "web", *small, "--", "sleep", "600")
+
+    def running() -> list[Any]:
+        return [job for job in lab.ok("jobs", "--json").json if (job["owner"], job["state"]) == ("ana", "running")]
+
+    eventually("the service runs", running)
+    assert "schedules: nightly\n  services: web" in lab.ok("user", "suspend", "ana").out
+    eventually("the service has stopped", lambda: not running())
+    for action in ("kill", "start"):
+        for node in ("n1", "n2", "n3"):
+            lab.ok("lab", action, node)
+    eventually("all nodes are there", lambda: all(node["state"] == "alive" for node in lab.ok("nodes", "--json").json))
+    assert "user ana is suspended" in ana("jobs").err
+    assert schedule(lab, "nightly")["paused"]
+    lab.ok("user", "resume", "ana")
+    eventually("the service runs again", running)
+    assert not schedule(ana, "nightly")["paused"]
+    ana.ok("schedule", "rm", "nightly")
+    ana.ok("service", "rm", "web")

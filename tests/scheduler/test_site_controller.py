@@ -76,6 +76,7 @@ class House:
     def make(self) -> SiteController:
         jobs = HomeJobs(self._submit, self._cancel, self.jobs.get, self._explain, lambda _job, _node, _now: "")
         shared = shared_by(self.config, self.alarms)
+        self.policy = shared.job_policy
         shared.view.living_nodes = lambda: self.members
         return SiteController(shared, jobs)
 
@@ -869,3 +870,14 @@ def test_a_site_whose_frozen_container_was_sent_away_sleeps_and_wakes_again() ->
     house.do("on_job", job)
     assert house.phase() is SitePhase.ASLEEP
     assert house.want().job != job
+
+
+@pytest.mark.parametrize("user", ["shimoo", "bob"])
+def test_suspension_stops_only_the_sites_of_that_user(user: str) -> None:
+    house = House()
+    house.want()
+    house.runs(1001)
+    house.policy.suspended = frozenset({user})
+    house.do("on_suspensions", frozenset({user}))
+    assert bool(house.jobs[1001].record.cancelled) == (user == "shimoo")
+    assert house.keeper.has(KEY)

@@ -12,6 +12,7 @@ from urllib.parse import quote
 import click
 
 from node.cli import connect, output
+from node.cli.commands.users import describe_workloads
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import KEY, TOKEN
 from node.client.api_client import Agents, Answer
@@ -138,13 +139,20 @@ def token_revoke(ids: tuple[str, ...]) -> None:
     """Have tokens open nothing any more, on all nodes at once: by their ids, which `create` tells and `list` shows, or
     by the tokens themselves.
 
-    Nodes that are away hear of it when they are back.
+    Nodes that are away hear of it when they are back. The user's schedules, services, sites and jobs keep running, and
+    are listed. `fofoca user suspend` stops them.
     """
     for each in ids:
         answer = _revoke(each, connect.agents())
         if missing := answer.missing:
             print(f"fofoca: {missing} did not answer, and will hear of it later", file=sys.stderr)
-        if not answer.json().get("name"):
+        revoked = answer.json()
+        if lines := describe_workloads(revoked.get("workloads", {})):
+            name = revoked["name"]
+            advice = f"To stop them without deleting anything, an operator can run `fofoca user suspend {name}`."
+            heading = f"fofoca: the token is revoked, but these workloads of {name} keep running:"
+            print(heading, *lines, advice, sep="\n", file=sys.stderr)
+        if not revoked.get("name"):
             print("fofoca: no node has seen this token; if there is one, it opens nothing now", file=sys.stderr)
 
 

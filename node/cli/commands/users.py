@@ -1,0 +1,98 @@
+"""`fofoca user`: show, suspend and resume users."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from node.cli import connect, output
+from node.cli.exit_codes import TASK_FAILED, CommandError
+from node.plain_text import printable
+
+
+@click.group()
+def user() -> None:
+    """Suspend and resume users (for operators).
+
+    A suspension applies to the whole cluster and survives restarts.
+    """
+
+
+def describe_workloads(workloads: Mapping[str, Any]) -> list[str]:
+    """Return one indented line for each kind of workload that a user has."""
+    lines = []
+    for kind in ("schedules", "services", "sites", "jobs"):
+        if names := workloads.get(kind):
+            more = " and more" if workloads.get(f"more_{kind}") else ""
+            lines.append(printable(f"  {kind}: {', '.join(map(str, names))}{more}"))
+    return lines
+
+
+def _since(document: Mapping[str, Any]) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(document["suspended_unix_s"]))
+
+
+def _print_user(document: Mapping[str, Any]) -> None:
+    state = f"suspended by {document['suspended_by']} since {_since(document)}" if document["suspended"] else "active"
+    print(f"user {document['name']} is {state}")
+    print("\n".join(describe_workloads(document["workloads"])) or "  no schedules, services, sites or unfinished jobs")
+
+
+def _path(name: str) -> str:
+    return f"/v1/users/{quote(name, safe='')}"
+
+
+@user.command("show", short_help="Show a user's state and workloads.")
+@click.argument("name")
+@output.told(_print_user)
+@connect.asks_node
+def show(name: str) -> Any:
+    """Show whether a user is suspended, and list the user's schedules, services, sites and unfinished jobs."""
+    answer = connect.agents().get(_path(name))
+    if answer.missing:
+        print(f"fofoca: {answer.missing} did not respond, so the list may be incomplete", file=sys.stderr)
+    return answer.json()
+
+
+@user.command("suspended", short_help="List the suspended users.")
+@output.told(output.table(USER="name", BY="suspended_by", SINCE=_since))
+@connect.asks_node
+def list_suspended() -> Any:
+    """List the suspended users."""
+    return connect.agents().get("/v1/suspensions").json()
+
+
+@user.command("suspend", short_help="Lock a user out and stop their workloads.")
+@click.argument("name")
+@connect.asks_node
+def suspend(name: str) -> None:
+    """Refuse a user's requests, pause their schedules, stop their services and sites, and hold their waiting jobs.
+
+    Nothing is deleted. Running batch tasks continue, unless you stop them with `fofoca requeue` or `fofoca cancel`.
+    Tokens with the role admin stay valid, so revoke those.
+    """
+    _change(name, "suspend")
+
+
+@user.command("resume", short_help="End a user's suspension.")
+@click.argument("name")
+@connect.asks_node
+def resume(name: str) -> None:
+    """Accept a suspended user's requests again, and let their schedules, services, sites and jobs continue."""
+    _change(name, "resume")
+
+
+def _change(name: str, action: str) -> None:
+    answer = connect.agents().post(f"{_path(name)}/{action}", {})
+    _print_user(answer.json())
+    if answer.missing:
+        raise CommandError(
+            f"the change is stored, but {answer.missing} did not confirm it. An unreachable node applies it when it "
+            "returns. A node of an earlier release ignores suspensions until you upgrade it",
+            TASK_FAILED,
+        )
