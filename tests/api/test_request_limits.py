@@ -15,9 +15,10 @@ from node.api.job_schema import read_submission
 from node.api.settings import setting
 from node.errors import InvalidValue
 from node.security.job_secrets import JobSecrets
-from scheduler.model.errors import InvalidSpec
+from scheduler.model.errors import InvalidSpec, Overloaded
 from scheduler.model.events import SetSchedule
 from scheduler.model.job import ArrayRange, JobKind, JobSpec
+from scheduler.model.node_numbers import NumberClaim, NumbersExhausted, choose_number
 from scheduler.model.schedule import Schedule
 from scheduler.model.service import check_service
 from scheduler.model.settings import Partition
@@ -62,7 +63,7 @@ def set_schedule(size: int) -> None:
 def set_settings(count: int) -> None:
     store = ClusterSettings()
     for number in range(count):
-        store.merge(store.new_entry(f"partition/p{number}", Partition(), 1, 1e9), 1e9)
+        store.merge([store.new_entry(f"partition/p{number}", Partition(), 1, 1e9)], 1e9)
 
 
 def gang_of(tasks: int) -> None:
@@ -99,6 +100,30 @@ def test_a_request_is_accepted_at_the_limit_and_refused_past_it(name: str) -> No
     request(limit)
     with pytest.raises((InvalidSpec, InvalidValue)):
         request(limit + 1)
+
+
+def test_the_last_node_number_is_10999() -> None:
+    others = {f"n{number}": NumberClaim(0, 1, f"n{number}", number) for number in range(1, 10_999)}
+    assert choose_number(NumberClaim(1, 1, "last", 0), others) == 10_999
+    with pytest.raises(NumbersExhausted):
+        choose_number(NumberClaim(1, 1, "extra", 0), others | {"last": NumberClaim(1, 1, "last", 10_999)})
+
+
+def test_one_user_has_800_schedules_and_the_cluster_has_1000() -> None:
+    cluster = Scheduled(nodes=1)
+
+    def add(owner: str, name: str) -> None:
+        schedule = Schedule(owner, name, 0, "", SPEC, "1h", "UTC")
+        cluster.agent("n1").handle(cluster.world.hosts["n1"].clock(), SetSchedule(schedule, 1e9))
+
+    for number in range(800):
+        add("ana", f"s{number}")
+    with pytest.raises(Overloaded):
+        add("ana", "extra")
+    for number in range(200):
+        add(f"user{number}", "s")
+    with pytest.raises(Overloaded):
+        add("bob", "extra")
 
 
 async def test_a_body_nests_64_levels(cluster: Any) -> None:

@@ -115,6 +115,7 @@ def test_a_file_is_read_at_the_limit_and_refused_past_it(deploy: Any, tmp_path: 
         {"a.yaml": web("command: !!set {a}")},
         {"a.yaml": web("scale: !!int many")},
         {"a.yaml": WEB + "\0"},
+        {"a.yaml": WEB + 'include: ["a\\0"]'},
         {
             "a.yaml": web("extends: {file: b.yaml, service: b}"),
             "b.yaml": "services: {b: {extends: {file: a.yaml, service: web}}}",

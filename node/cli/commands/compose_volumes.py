@@ -34,7 +34,7 @@ def locate(named: Iterable[str], project: str, owner: str | None) -> dict[str, t
     own = volume_nodes(owner)
     nodes = connect.agents().get("/v1/nodes").json()
     offered = {name for node in nodes for name in (node.get("labels") or {}).get("volumes", "").split(",")} - {OWN}
-    found = {}
+    locations = {}
     for key, _, text in declared:
         name, _, external = text.partition(":")
         # Earlier releases ignored `name` and `external`, so a service that they deployed has its data here.
@@ -55,18 +55,18 @@ def locate(named: Iterable[str], project: str, owner: str | None) -> dict[str, t
                 f"volumes.{key} is external, but there is no volume {name}. Create it with `fofoca volume import "
                 f"{name}`, or remove `external` to start with an empty volume."
             )
-        found[key] = location, warning
-    return found
+        locations[key] = location, warning
+    return locations
 
 
 def use_named_volumes(body: dict[str, Any], named: Iterable[str], project: str, owner: str | None) -> None:
     """Point the mounts in a request at the volumes that the Compose file names. Raises CommandError."""
-    found = locate(named, project, owner)
-    for warning in filter(None, (warning for _, warning in found.values())):
+    locations = locate(named, project, owner)
+    for warning in filter(None, (warning for _, warning in locations.values())):
         print(f"fofoca: {warning}", file=sys.stderr)
     for mount in _mounts(body):
-        if mount["name"] in found:
-            location, _ = found[mount["name"]]
+        if mount["name"] in locations:
+            location, _ = locations[mount["name"]]
             mount["name"] = location.name
             if folder := "/".join(filter(None, (location.folder, mount.get("folder")))):
                 mount["folder"] = folder
@@ -84,8 +84,12 @@ def copy_folders(
     The volumes in `once` are writable, so they are filled only when they are created. No service writes to those in
     `always`. `validate` runs first, because a deploy that is then refused would leave an outdated copy behind.
     """
-    copies = [(*each.split("=", 1), each in always) for each in dict.fromkeys((*once, *always)) if "=" in each]
-    copies = [(_in_project(project, name), path, refresh) for name, path, refresh in copies if Path(path).exists()]
+    given = [(each.partition("="), each in always) for each in dict.fromkeys((*once, *always))]
+    copies = [
+        (_in_project(project, name), path, refresh)
+        for (name, _, path), refresh in given
+        if path and Path(path).exists()
+    ]
     if not copies:
         return
     existing = volume_nodes()

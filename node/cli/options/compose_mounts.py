@@ -57,20 +57,20 @@ def volumes(value: Any, file: ComposeFile) -> Table:
     for mount in mounts:
         _check_options(mount, file)
         if mount.kind == "tmpfs":
-            found = [("tmpfs", f"{mount.target}:{mount.settings.get('size') or TMPFS_SIZE}")]
+            pairs = [("tmpfs", f"{mount.target}:{mount.settings.get('size') or TMPFS_SIZE}")]
         elif mount.kind == "bind":
-            found = list(_bind(mount, file))
+            pairs = list(_bind(mount, file))
         elif mount.source:
-            found = list(_named_volume(mount, file))
+            pairs = list(_named_volume(mount, file))
         elif mount.target.startswith(outer):
-            found = [("volume", f"{_own_name(file.service, mount.target)}:{mount.destination}")]
+            pairs = [("volume", f"{_own_name(file.service, mount.target)}:{mount.destination}")]
         else:
-            found = []
+            pairs = []
             file.warnings.append(
                 f"the anonymous volume {mount.target} is not created, so its files are lost whenever an instance "
                 f"restarts or is replaced. To keep them, name the volume, as in `data:{mount.target}`."
             )
-        for option, text in found:
+        for option, text in pairs:
             options[option].append(text)
     return dict(options)
 

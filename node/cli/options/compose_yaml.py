@@ -61,6 +61,8 @@ class _Texts(yaml.SafeLoader):
         node = super().compose_node(parent, index)
         assert node is not None
         self._level -= is_collection
+        if isinstance(event, yaml.ScalarEvent) and "\0" in event.value:
+            raise _error(event, "a value contains a NUL character, which no path, argument or variable can hold")
         if not isinstance(event, yaml.AliasEvent):
             self.size = self.size.plus(Size(1, 0 if is_collection else len(node.value)))
             own = Size(self.size.values - before.values, self.size.characters - before.characters)
@@ -101,7 +103,7 @@ class _Texts(yaml.SafeLoader):
 for _tag in (RESET, OVERRIDE, *(_STANDARD + name for name in ("map", "int", "float", "bool", "timestamp"))):
     _Texts.add_constructor(_tag, _Texts.construct_plain)
 for _tag in ("binary", "omap", "pairs", "set"):
-    _Texts.add_constructor(_STANDARD + _tag, _Texts.construct_undefined)
+    del _Texts.yaml_constructors[_STANDARD + _tag]  # add_constructor has given this class its own table
 _Texts.yaml_implicit_resolvers = {
     first: [(tag, pattern) for tag, pattern in known if tag.endswith((":merge", ":null"))]
     for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
