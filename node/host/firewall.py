@@ -12,7 +12,12 @@ from typing import NamedTuple
 
 from node.host.checks import Finding, Severity
 from node.host.host_view import HostView
-from node.network.service_ports import FORWARDED_MARK
+
+FORWARDED_MARK = "0xf0f0ca01"
+"""The packet mark of connections to a published port that this node forwards to another node.
+
+These packets never cross a bridge, so the host's firewall needs the mark to recognize them. It is set only while they
+pass the forward hook."""
 
 _TABLE = re.compile(r"^table (\w+) (\S+) \{[^\n]*\n(.*?)^\}", re.MULTILINE | re.DOTALL)
 _CHAIN = re.compile(r"^\tchain (\S+) \{\n(.*?)^\t\}", re.MULTILINE | re.DOTALL)

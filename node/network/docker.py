@@ -9,8 +9,8 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterable, Iterator
 
+from node.host.firewall import FORWARDED_MARK
 from node.network.bridges import NetworkError, has_interface, run
-from node.network.service_ports import FORWARDED_MARK
 
 LINK, CHAIN = "docker0", "DOCKER-USER"
 PROGRAMS = ("iptables", "ip6tables")

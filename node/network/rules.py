@@ -22,10 +22,11 @@ from ipaddress import IPv6Address
 
 import msgspec
 
+from node.host.firewall import FORWARDED_MARK
 from node.network.pools import Range
 from node.network.records import Attachment, Interface
 from node.network.service_addresses import POOL, AddressRoutes, address_rules
-from node.network.service_ports import FORWARDED_MARK, HURRY, Routes, chains_changed, routes_changed
+from node.network.service_ports import HURRY, Routes, chains_changed, routes_changed
 
 RATE_BURST_MIN_BYTES = 128 << 10
 """Must exceed the largest packet that a bridge may carry in one piece (64 KiB), or nothing would pass."""

@@ -35,12 +35,6 @@ class ServiceRoute(msgspec.Struct, frozen=True):
 
 Routes = dict[PortKey, ServiceRoute]
 
-FORWARDED_MARK = "0xf0f0ca01"
-"""The packet mark of connections to a published port that this node forwards to another node.
-
-These packets never cross a bridge, so the host's firewall needs the mark to recognize them. It is set only while they
-pass the forward hook."""
-
 HURRY = """
   ct timeout hurry4 {
     protocol tcp; l3proto ip; policy = { syn_sent : 1 };
