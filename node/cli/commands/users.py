@@ -69,27 +69,29 @@ def list_suspended() -> Any:
 
 @user.command("suspend", short_help="Lock a user out and stop their workloads.")
 @click.argument("name")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
-def suspend(name: str) -> None:
+def suspend(name: str, as_json: bool) -> None:
     """Refuse a user's requests, pause their schedules, stop their services and sites, and hold their waiting jobs.
 
     Nothing is deleted. Running batch tasks continue, unless you stop them with `fofoca requeue` or `fofoca cancel`.
     Tokens with the role admin stay valid, so revoke those.
     """
-    _change(name, "suspend")
+    _change(name, "suspend", as_json=as_json)
 
 
 @user.command("resume", short_help="End a user's suspension.")
 @click.argument("name")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
-def resume(name: str) -> None:
+def resume(name: str, as_json: bool) -> None:
     """Accept a suspended user's requests again, and let their schedules, services, sites and jobs continue."""
-    _change(name, "resume")
+    _change(name, "resume", as_json=as_json)
 
 
-def _change(name: str, action: str) -> None:
+def _change(name: str, action: str, *, as_json: bool) -> None:
     answer = connect.agents().post(f"{_path(name)}/{action}", {})
-    _print_user(answer.json())
+    (output.print_json if as_json else _print_user)(answer.json())
     if answer.missing:
         raise CommandError(
             f"the change is stored, but {answer.missing} did not confirm it. An unreachable node applies it when it "
