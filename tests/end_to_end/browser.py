@@ -126,9 +126,11 @@ class Browser:
     def tab(self, url: str) -> Iterator[None]:
         """Another tab of the same browser: all that is done meanwhile is done there."""
         page, self._session = self._session, None
-        target = self.call("Target.createTarget", url=url)["targetId"]
+        target = self.call("Target.createTarget", url="about:blank")["targetId"]
         self._session = self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
         try:
+            self.call("Log.enable")  # `open` detects dropped requests by their log entries
+            self.open(url)
             yield
         finally:
             self._session = page

@@ -140,11 +140,19 @@ def test_the_console_shows_the_cluster_and_steers_jobs(agents: Agents) -> None:
         browser.run(f"location.hash = '#login={n1.token}'")  # as `fofoca lab console` has it
         browser.until_text("2 nodes, 2 alive")
         assert n1.token not in browser.run("location.href")
-        assert browser.complaints == [
+        assert set(browser.complaints) == {  # whenever a tab loads without a token
             f"Failed to load resource: the server responded with a status of 401 () {n1.url}/v1/version"
-        ]
+        }
     for job in (runs, runs_too):
         n1.cancel(job)
+
+
+def test_a_new_tab_logs_in_when_the_other_tab_responds_late(agents: Agents) -> None:
+    with Browser() as browser:
+        browser.open(agents["n1"].url + "/console/#/cluster")
+        browser.until("!!document.getElementById('token')")
+        browser.run(f"new BroadcastChannel('fofoca').postMessage({json.dumps({'token': agents['n1'].token})})")
+        browser.until_text("2 nodes, 2 alive")
 
 
 def test_what_users_wrote_stays_text_and_foreign_script_does_not_run(agents: Agents) -> None:

@@ -46,6 +46,12 @@ let errorShown = false;
 const fresh = new Freshness(document.getElementById('fresh'), (text) => { errorShown = true; showStatus(text, true); });
 const tabs = new Tabs(() => api.token, () => api.token && showLogin(''));
 
+function startWith(token) {
+  sessionStorage.setItem(TOKEN, token);
+  api = new Api(token);
+  start();
+}
+
 /** Identify the user, then show the view that the URL selects. */
 async function start() {
   try {
@@ -53,11 +59,9 @@ async function start() {
   } catch (error) {
     me = null;
     if (error instanceof ApiError && [401, 403].includes(error.status)) {
-      const borrowed = api.token ? null : await tabs.borrow();
+      const borrowed = api.token ? null : await tabs.borrow((late) => api.token || startWith(late));
       if (borrowed) {
-        sessionStorage.setItem(TOKEN, borrowed);
-        api = new Api(borrowed);
-        start();
+        startWith(borrowed);
         return;
       }
       const refused = api.token ? error.message : '';

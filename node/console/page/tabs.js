@@ -13,17 +13,24 @@ export class Tabs {
     });
   }
 
-  /** Return another tab's token, or null if no tab has one. */
-  borrow() {
+  /**
+   * Request the token of another tab. Resolves to null if none responds promptly, so that the login form is not
+   * delayed. A busy or throttled tab may respond after that, and its token is then passed to `late`.
+   */
+  borrow(late) {
     return new Promise((resolve) => {
-      const done = (token) => {
+      let deliver = resolve;
+      const onMessage = ({ data }) => {
+        if (!data.token) return;
         this.channel.removeEventListener('message', onMessage);
-        resolve(token);
+        deliver(data.token);
       };
-      const onMessage = ({ data }) => data.token && done(data.token);
       this.channel.addEventListener('message', onMessage);
       this.channel.postMessage({ ask: true });
-      setTimeout(() => done(null), WAIT_MS);
+      setTimeout(() => {
+        deliver = late;
+        resolve(null);
+      }, WAIT_MS);
     });
   }
 
