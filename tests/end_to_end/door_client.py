@@ -1,6 +1,7 @@
 """A front end in a few lines, run inside a lab's node by `fofoca lab exec`: prints what came as JSON (no test module).
 
 door_client.py many COUNT SITE DOOR...     so many requests at once, spread over the doors
+door_client.py burst COUNT SITE DOOR...    the same for the application `roomy`, which may fork for every request
 door_client.py loop SITE DOOR FILE         one after the other until the file is there, telling of the first by `asking`
 door_client.py slow SITE DOOR FILE         one for /cgi-bin/slow, telling by `asking` that its answer has begun
 """
@@ -16,6 +17,7 @@ from collections import Counter
 from pathlib import Path
 
 TIMEOUT_S = 40.0
+ROOMY = {"X-Application": "roomy;port=8080", "X-Memory-Limit": "64"}
 
 
 def headers(site: str, **more: str) -> dict[str, str]:
@@ -42,13 +44,13 @@ def get(door: str, fields: dict[str, str], path: str = "/", begun: Path | None =
         connection.close()
 
 
-def many(count: int, site: str, doors: list[str]) -> Counter[str]:
+def many(count: int, site: str, doors: list[str], **more: str) -> Counter[str]:
     answers: list[str] = []
     start = threading.Barrier(count)
 
     def ask(door: str) -> None:
         start.wait()
-        answers.append(get(door, headers(site)))
+        answers.append(get(door, headers(site, **more)))
 
     threads = [threading.Thread(target=ask, args=(doors[number % len(doors)],)) for number in range(count)]
     for thread in threads:
@@ -73,7 +75,7 @@ def slow(site: str, door: str, file: Path) -> Counter[str]:
 
 if __name__ == "__main__":
     verb, *rest = sys.argv[1:]
-    if verb == "many":
-        print(json.dumps(many(int(rest[0]), rest[1], rest[2:])))
+    if verb in ("many", "burst"):
+        print(json.dumps(many(int(rest[0]), rest[1], rest[2:], **(ROOMY if verb == "burst" else {}))))
     else:
         print(json.dumps({"loop": loop, "slow": slow}[verb](rest[0], rest[1], Path(rest[2]))))

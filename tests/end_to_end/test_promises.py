@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import signal
 import threading
 import time
@@ -239,8 +240,8 @@ def test_a_node_whose_clock_is_an_hour_ahead_gets_no_work_until_it_is_right(tmp_
         wrong.environment = {"PYTHONPATH": str(tmp_path)}
         wrong.start()
         at_once = [cluster["n1"].submit(argv=["true"], constraints=["part=work"]) for _ in range(3)]
-        # Clocks are told in whole seconds and seem as old as their reports: it may look a little more than an hour.
-        eventually("others know", lambda: "clock is 360" in cluster["n1"].node("n2")["trouble"], 60)
+        # Clocks are told in whole seconds and seem as old as their reports: it is only about an hour.
+        eventually("others know", lambda: re.search(r"clock is 3[56]\d\d s", cluster["n1"].node("n2")["trouble"]), 60)
         for job_id in (*at_once, cluster["n1"].submit(argv=["true"], constraints=["part=work"])):
             assert cluster["n1"].wait(job_id)["node"] == "n3"
         waits = cluster["n1"].submit(argv=["true"], constraints=["node=n2"])

@@ -11,19 +11,31 @@ from typing import Any
 
 import pytest
 
+from node.door.catalogue import DEMO
 from node.runtime.factory import lxc_obstacles
 from scheduler.model.config import SITE_LINGER_S
 from tests.end_to_end.command_line import CommandLine, eventually, stop
 
 CLIENT = str(Path(__file__).with_name("door_client.py"))
 DOORS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
+CATALOGUE = f"""
+[app.roomy]
+image = "busybox"
+port = 8080
+options = {{ port = ["8080"] }}
+command = {json.dumps(DEMO.command)}
+pids = 256
+"""
+"""The demo with more processes. Its httpd forks for each connection, and drops those beyond the demo's limit of 16."""
 
 pytestmark = pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles()))
 
 
 @pytest.fixture(scope="module")
-def lab(fofoca: CommandLine) -> Iterator[CommandLine]:
-    fofoca.ok("lab", "up", "--nodes", 3)
+def lab(fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandLine]:
+    catalogue = tmp_path_factory.mktemp("sites") / "applications.toml"
+    catalogue.write_text(CATALOGUE)
+    fofoca.ok("lab", "up", "--nodes", 3, "--catalogue", catalogue)
     yield fofoca
     fofoca("lab", "down")
 
@@ -66,7 +78,7 @@ def jobs_of(lab: CommandLine, owner: str) -> list[dict[str, Any]]:
 
 
 def test_a_hundred_requests_at_three_doors_start_one_container(lab: CommandLine) -> None:
-    answers = client(lab, "many", 100, "b:u:many:1", *DOORS)
+    answers = client(lab, "burst", 100, "b:u:many:1", *DOORS)
     assert len(answers) == 1, answers
     ((answer, count),) = answers.items()
     assert count == 100

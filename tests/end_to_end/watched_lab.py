@@ -37,7 +37,7 @@ QUIET_S = 40.0
 
 class Pace(NamedTuple):
     """How patient the alerts are: `for` how long a fault has to last, over which time they count, and how long a wait
-    is long to them. Their conditions are otherwise those of packaging/prometheus."""
+    is long to them. Counts are lowered to match. Their conditions are otherwise those of packaging/prometheus."""
 
     for_s: int
     window_s: int
@@ -47,6 +47,8 @@ class Pace(NamedTuple):
         text = (RULES / "fofoca.rules.yml").read_text()
         for minutes, seconds in ((r"for: \d+m", f"for: {self.for_s}s"), (r"\[\d+m\]", f"[{self.window_s}s]")):
             text = re.sub(minutes, seconds, text)
+        # These counts are meant for ten minutes. A busy host does not start so many containers in a short window.
+        text = re.sub(r"\) (\+ 10|> 30)$", lambda match: f") {match[1][0]} 2", text, flags=re.MULTILINE)
         return re.sub(r"> (900|60)\b", f"> {self.long_s}", text)
 
 
