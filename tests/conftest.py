@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 from node.runtime import supervisor
 from node.runtime.factory import lxc_obstacles
 from node.runtime.lxc.runtime import LxcRuntime
+from tests.flaky import FLAKY
 
 # "same" draws the same examples on every machine, so that a run fails for what changed, not by chance; "search" draws
 # others each time (`--hypothesis-profile=search`, with `--hypothesis-seed=N` the same ones again). Neither looks at a
@@ -38,7 +39,10 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with files that take long, so that none of them is left alone at the end."""
+    """Mark the known flaky tests, and begin with files that take long, so that none is left alone at the end."""
+    for item in items:
+        if item.nodeid in FLAKY:
+            item.add_marker(pytest.mark.flaky(reruns=1))
     slow = {item.path for item in items if item.get_closest_marker("slow") or "end_to_end" in item.path.parts}
     items.sort(key=lambda item: item.path not in slow)
 

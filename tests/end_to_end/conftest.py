@@ -4,22 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.end_to_end.agents import Agents
 from tests.end_to_end.command_line import CommandLine, remains_of
-
-HERE = Path(__file__).parent
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Real machines are noisy: a test on real parts that fails is run once more, and listed as rerun either way. The
-    emulated machine takes minutes, and runs its own again in there."""
-    for item in items:
-        if HERE in item.path.parents and item.get_closest_marker("guest") is None:
-            item.add_marker(pytest.mark.flaky(reruns=1))
 
 
 @pytest.hookimpl(wrapper=True)

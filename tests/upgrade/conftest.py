@@ -12,13 +12,6 @@ import pytest
 from tests.upgrade import released
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Real machines are noisy: what runs agents is tried once more, as in tests/end_to_end, and listed as rerun."""
-    for item in items:
-        if item.path.name in ("test_rolling_upgrade.py", "test_data_directory.py"):
-            item.add_marker(pytest.mark.flaky(reruns=1))
-
-
 @pytest.fixture(scope="session", params=released.COMMITS, ids=lambda commit: commit[:7])
 def released_code(request: pytest.FixtureRequest, pytestconfig: pytest.Config) -> Path:
     """The folder is named after the commit."""
