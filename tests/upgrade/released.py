@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import subprocess
 from pathlib import Path
+from typing import Any
 
-COMMITS = ("cec102db046875f48c942790791ae3225171ff80", "c555c3f4b73d4ba602bae843605ef66643f644cd")
+COMMITS = (
+    "cec102db046875f48c942790791ae3225171ff80",
+    "c555c3f4b73d4ba602bae843605ef66643f644cd",
+    "496f1687d35733768e19d14aa077a19621dc0477",
+)
 """The eldest first; docs/upgrading.md names them too."""
 PACKAGES = ("cluster", "node", "scheduler", "sim")
 REPOSITORY = Path(__file__).parents[2]
@@ -23,6 +28,15 @@ def export(folder: Path, commit: str = COMMITS[0]) -> str:
         return f"the released commit is not in this clone: {archive.stderr.decode().strip()}"
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     return ""
+
+
+def reservation(code: Path) -> dict[str, dict[str, Any]]:
+    """Return the setting for a future reservation that delays no job in this release.
+
+    The first release starts no job without a time limit on a reserved node, and the third refuses unknown nodes.
+    """
+    node = "n9" if code.name in COMMITS[:2] else "n1"
+    return {"reservation/evening": {"nodes": [node], "start_unix_s": 4e9, "end_unix_s": 4.1e9, "users": ["ana"]}}
 
 
 def environment(code: Path) -> dict[str, str]:

@@ -29,7 +29,6 @@ SETTINGS = {
     "account/physics": {"users": ["ana", "tests"], "shares": 3},
     "user/ana": {"account": "physics", "tasks_max": 7},
     "licence/matlab": {"count": 2},
-    "reservation/evening": {"nodes": ["n9"], "start_unix_s": 4e9, "end_unix_s": 4.1e9, "users": ["ana"]},
     "ranking/default": {"half_life_s": 1000.0},
     "preemption/default": {"mode": "requeue", "run_min_s": 5.0},
 }
@@ -149,7 +148,7 @@ def stored(released_code: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
     agent.token = old_fofoca(released_code, "token", "create", "--user", "tests", "--role", "admin", "--key", key)
     try:
         agents.start()
-        for name, fields in SETTINGS.items():
+        for name, fields in (SETTINGS | released.reservation(released_code)).items():
             ask(agent, "PUT", f"/v1/settings/{name}", fields)
         ask(agent, "PUT", "/v1/images/tools:1", archive())
         jobs = submit_all(agent)

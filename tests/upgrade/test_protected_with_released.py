@@ -12,10 +12,13 @@ import pytest
 from node.errors import ApiProblem
 from tests.end_to_end.command_line import eventually, remains_of
 from tests.upgrade.mixed_lab import MixedLab
+from tests.upgrade.released import COMMITS
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(shutil.which("etcd") is None, reason="no etcd (on Debian: apt-get install etcd-server)"),
+    # Later releases can join the managed etcd: see test_protected_upgrade.py.
+    pytest.mark.parametrize("released_code", COMMITS[:2], indirect=True, ids=lambda commit: commit[:7]),
 ]
 UPGRADED = ("n1", "n2", "n3")
 RELEASED = "n4"

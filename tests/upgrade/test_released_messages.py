@@ -59,7 +59,7 @@ def told(spec: JobSpec) -> str:
 
 
 def test_options_that_no_release_reads_are_marked_as_such(tmp_path: Path) -> None:
-    if obstacle := released.export(tmp_path, released.COMMITS[-1]):
+    if obstacle := released.export(tmp_path, released.COMMITS[1]):
         pytest.skip(obstacle)
     later = [each for each in OPTIONS if each.later]
     done = subprocess.run(

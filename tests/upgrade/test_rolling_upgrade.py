@@ -19,7 +19,7 @@ from node.errors import ApiProblem
 from tests.end_to_end import door_client
 from tests.end_to_end.command_line import eventually, remains_of
 from tests.upgrade.mixed_lab import NODES, MixedLab
-from tests.upgrade.released import COMMITS
+from tests.upgrade.released import COMMITS, reservation
 from tests.upgrade.workload import Workload
 
 MIXTURES = {
@@ -41,7 +41,6 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "account/physics": {"users": ["ana"], "shares": 2},
     "user/ana": {"account": "physics", "tasks_max": 100},
     "licence/matlab": {"count": 1},
-    "reservation/evening": {"nodes": ["n9"], "start_unix_s": 4e9, "end_unix_s": 4.1e9, "users": ["ana"]},
 }
 SITE = "b:u:shimoo:1"
 DOORS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
@@ -86,10 +85,11 @@ def lab(released_code: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 
 
 @pytest.fixture(scope="module")
-def lasting(lab: MixedLab) -> Lasting:
-    for name, fields in SETTINGS.items():
+def lasting(lab: MixedLab, released_code: Path) -> Lasting:
+    settings = SETTINGS | reservation(released_code)
+    for name, fields in settings.items():
         lab.ask("n2").put(f"/v1/settings/{name}", fields)
-    eventually("all know the settings", lambda: all(len(settings_at(lab, node)) == len(SETTINGS) for node in NODES))
+    eventually("all know the settings", lambda: all(len(settings_at(lab, node)) == len(settings) for node in NODES))
     return Lasting(settings_at(lab, "n2"), images_at(lab, "n2"), visit(lab))
 
 
@@ -129,12 +129,14 @@ def test_every_node_runs_what_any_other_takes_and_any_tells_of_it(lab: MixedLab,
         assert lab.ask(third, lab.ana).get(f"/v1/jobs/{job}/logs").body.decode() == f"{home} {where}\n"
 
 
-def test_a_running_job_gets_more_time_or_is_told_that_its_node_can_not_give_it(lab: MixedLab, work: Workload) -> None:
+def test_a_running_job_gets_more_time_or_is_told_that_its_node_can_not_give_it(
+    lab: MixedLab, work: Workload, released_code: Path
+) -> None:
     job = lab.submit("n1", argv=["sleep", "1000"], constraints=["node=n2"], time_limit_s=600)
     try:
         eventually("it runs", lambda: lab.job("n1", job)["state"] == "running")
         refused = pytest.raises(ApiProblem, match="runs on n2, whose release can't change the time limit")
-        with nullcontext() if "n2" in lab.present else refused:
+        with nullcontext() if "n2" in lab.present or released_code.name in COMMITS[2:] else refused:
             lab.ask("n1").patch(f"/v1/jobs/{job}", {"time_limit_s": 900})
     finally:
         lab.ask("n1").delete(f"/v1/jobs/{job}")
