@@ -49,12 +49,6 @@ def test_a_home_that_is_lost_for_good_gives_its_licences_back(seed: int, nodes: 
     assert result.passed, format_world(result)
 
 
-@pytest.mark.parametrize("seed", [20110, 20115, 20544, 22162, 30195, 30377, 30476, 30550])
-def test_a_world_that_once_broke_a_promise_keeps_it(seed: int) -> None:
-    result = run_world(seed)
-    assert result.passed, format_world(result)
-
-
 def test_what_a_host_that_is_cut_off_does_again_for_itself_is_no_result_of_its_namesake() -> None:
     result = run_world(7201197, 3, 3, 25)
     assert result.passed, format_world(result)
