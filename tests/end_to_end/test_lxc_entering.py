@@ -19,6 +19,7 @@ from node.runtime.errors import EnterError
 from node.runtime.lxc.runtime import LxcRuntime
 from node.runtime.session_holder import END, READ, RUNS
 from node.runtime.spec import ContainerSpec
+from node.runtime.spec import Session as HostSession
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 
@@ -158,14 +159,19 @@ async def test_a_copy_that_outlives_its_container_reaches_no_other(
     assert b"planted" not in listing.stdout
 
 
-@pytest.mark.parametrize("user", [{}, {"user": (1234, 50)}, {"user": (1234, 50), "groups": (44, 109)}])
+@pytest.mark.parametrize(
+    "user",
+    [{}, {"user": (1234, 50)}, {"user": (1234, 50), "groups": (44, 109)}, {"session": HostSession(1234, 1234, ())}],
+    ids=["root", "user", "user-with-groups", "host-user"],
+)
 async def test_command_can_open_its_standard_streams_by_path(
     lxc_runtime: LxcRuntime, busybox_image: Path, tmp_path: Path, user: dict[str, Any]
 ) -> None:
     await started(lxc_runtime, spec(busybox_image, "exec sleep 60", **user))
     line = ": </dev/stdin && : >/dev/stderr && echo opened $TERM >/dev/stdout"
     holders = Holders(tmp_path)
-    for tty, expected in ((False, b"opened"), (True, b"opened xterm")):
+    with_terminal = b"opened" if "session" in user else b"opened xterm"  # a host user has the job's own environment
+    for tty, expected in ((False, b"opened"), (True, with_terminal)):
         words = [*lxc_runtime.entrance("1.1.1", tty=tty).command, "sh", "-c", line]
         await holders.start(f"{tty}", words, Session("ana", "1.1.1", 60, 0.0), ExecRequest(tty=tty))
         code, output, errors = RUNS, b"", b""
