@@ -34,8 +34,7 @@ from node.errors import Busy, NodeError
 from node.events.cluster import ClusterEvents
 from node.events.log import EventLog, Tell
 from node.events.member_news import MemberNews
-from node.host.cdi import read_kinds
-from node.host.instances import Instances, read_instances
+from node.host.device_watch import DeviceWatch
 from node.host.inventory import Inventory
 from node.host.secret_files import SecretFiles
 from node.images.exchange import ImageExchange
@@ -84,7 +83,7 @@ class BaseParts:
     """The parts that need no scheduler: containers, images, and connections to other nodes."""
 
     limit_policy: LimitPolicy
-    devices: Instances
+    devices: DeviceWatch
     runtime: Runtime
     network: ContainerNetwork | None
     inventory: Inventory
@@ -154,10 +153,10 @@ class Assembly:
         """Open runtime, network and images; nothing is sent to other nodes yet. `own`: None for a stand-in."""
         policy = read_policy(self._config.limits, self._directory.root)
         resources = self._config.resources
-        devices = read_instances(resources.extra, read_kinds(), find=resources.cpu_milli is None)
-        runtime = await self.containers.runtime(policy, devices)
+        devices = DeviceWatch(resources.extra, find=resources.cpu_milli is None)
+        runtime = await self.containers.runtime(policy, devices.instances)
         network = await open_configured(self._config, runtime, self._directory.root)
-        inventory = self.containers.inventory(runtime, devices)
+        inventory = self.containers.inventory(runtime, devices.instances)
         gossip = GossipService(self._gossip_settings())
         peers = Peers(self._name, body_sealer(self._name, gossip.key_ring))
         members = Members(self._name, gossip, peers, self.api_address, HomeRegistry(self._directory.homes))
@@ -300,6 +299,8 @@ class Assembly:
             notifier=notifier,
         )
         load = LoadWatch(self._directory.load, machine, base.gossip)
+        meter = self.containers.meter(base)
+        nursery.start_soon(self.containers.follow_devices, base, services.devices, meter)
         return SchedulerParts(
             number,
             driver,
@@ -309,7 +310,7 @@ class Assembly:
             sessions,
             sites,
             kept,
-            self.containers.meter(base),
+            meter,
             memory,
             self.containers.disk_watch(base),
             notifier,

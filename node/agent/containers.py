@@ -105,6 +105,17 @@ class NodeContainers:
         reserve = Resources(resources.reserve_cpu_milli, resources.reserve_memory_bytes)
         return take_inventory(as_set, reserve, extra, runtime.name)
 
+    async def follow_devices(self, base: BaseParts, grants: DeviceGrants, meter: UsageMeter) -> None:
+        """Apply changes of the host's devices until cancelled. New devices are usable before they are offered."""
+
+        async def apply(devices: Instances) -> None:
+            inventory = self.inventory(base.runtime, devices)
+            base.runtime.allow_devices(rules(devices))
+            await grants.update(devices)
+            meter.set_inventory(inventory)
+
+        await base.devices.run(apply)
+
     def _exclusive_cores(self, runtime: Runtime) -> int:
         asked = self._config.limits.exclusive_cores_max
         if "cpuset" not in runtime.abilities:
@@ -142,7 +153,7 @@ class NodeContainers:
             output=OutputStore(root / "output", OUTPUTS_MAX, OUTPUT_BYTES_MAX),
             grants=base.grants,
             limiter=self._limiter(base),
-            devices=DeviceGrants(InstancePool(root / "devices.json", base.devices), base.runtime.features),
+            devices=DeviceGrants(InstancePool(root / "devices.json", base.devices.instances), base.runtime.features),
             settings=settings,
             host=self._host_grants(base.peers),
             cluster=self._config.cluster.name,

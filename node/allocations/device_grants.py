@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from node.host.cdi import Edits
-from node.host.instances import GPU, Instance, InstancePool
+from node.host.instances import GPU, Instance, InstancePool, Instances
 from node.runtime.spec import ContainerSpec, Feature
 from scheduler.model.resources import Resources
 
@@ -70,6 +70,12 @@ class DeviceGrants:
             if of_slurm:
                 variables |= {"SLURM_JOB_GPUS": places, "SLURM_GPUS_ON_NODE": str(len(instances))}
         return variables
+
+    async def update(self, instances: Instances) -> None:
+        """Use these devices for future containers. Running containers continue to hold theirs."""
+        async with self._lock:
+            # A resource that has vanished stays known, so that a task which needs it does not start without it.
+            self._pool.instances = {**dict.fromkeys(self._pool.instances, ()), **instances}
 
     async def give_back(self, name: str) -> None:
         if name in self._pool.holders():

@@ -1,7 +1,7 @@
 """Reads descriptions of devices in the format of the Container Device Interface (CDI), up to 1.0.
 
-Owns the reading of its files, and which of the described devices are single ones. Their hooks, programs that would run
-as the host's root, are never run: what NVIDIA's do, links to libraries, is made of the mounts. Knows no containers.
+Hooks are programs that would run as root on the host, so they are never run. NVIDIA's `create-symlinks` hook is
+emulated with bind mounts. Every edit that has no equivalent is reported in the log.
 """
 
 from __future__ import annotations
@@ -20,9 +20,15 @@ from node import logs
 
 FOLDERS = (Path("/etc/cdi"), Path("/var/run/cdi"))
 """The second folder takes precedence, as it is written anew at every start."""
+SUFFIXES = (".json", ".yaml", ".yml")
 FILE_BYTES_MAX = 4 << 20
 KIND = r"[A-Za-z][A-Za-z0-9.-]{0,62}/[A-Za-z][A-Za-z0-9_-]{0,62}"
 DEVICE = r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,62}"
+COVERED_HOOKS = frozenset({"update-ldcache", "chmod", "disable-device-node-modification"})
+"""Hooks with an equivalent. LD_LIBRARY_PATH lists the libraries, and devices are open to all users of the container,
+which cannot create or modify device files."""
+SYMLINK_HOOK = "create-symlinks"
+UNSUPPORTED_EDITS = ("intelRdt", "netDevices")
 
 log = logs.get("devices")
 
@@ -89,16 +95,23 @@ def _in_order(name: str) -> list[tuple[int, str]]:
 def read_kinds(folders: Sequence[Path] = FOLDERS) -> dict[str, Kind]:
     """Return all that is described on this host; a file that can't be read is logged, and left out."""
     kinds: dict[str, Kind] = {}
-    for folder in folders:
-        for path in sorted(each for each in folder.glob("*") if each.suffix in (".json", ".yaml", ".yml")):
-            try:
-                name, kind = _kind(_parsed(path))
-            except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
-                log.warning("a description of devices can't be read", path=str(path), why=f"{error}")
-                continue
-            known = kinds.get(name, Kind())
-            kinds[name] = Kind(known.common + kind.common, {**known.devices, **kind.devices})
+    for path in spec_files(folders):
+        skipped: set[str] = set()
+        try:
+            name, kind = _kind(_parsed(path), skipped)
+        except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
+            log.warning("a description of devices can't be read", path=str(path), why=f"{error}")
+            continue
+        if skipped:
+            log.warning("parts of a CDI spec are not applied", path=str(path), skipped="; ".join(sorted(skipped)))
+        known = kinds.get(name, Kind())
+        kinds[name] = Kind(known.common + kind.common, {**known.devices, **kind.devices})
     return kinds
+
+
+def spec_files(folders: Sequence[Path]) -> list[Path]:
+    """Return the CDI specs in these directories, in order of increasing precedence."""
+    return [each for folder in folders for each in sorted(folder.glob("*")) if each.suffix in SUFFIXES]
 
 
 def _parsed(path: Path) -> Any:
@@ -117,21 +130,59 @@ def _parsed(path: Path) -> Any:
         raise ValueError(str(error)) from None
 
 
-def _kind(document: Mapping[str, Any]) -> tuple[str, Kind]:
+def _kind(document: Mapping[str, Any], skipped: set[str]) -> tuple[str, Kind]:
+    """Return the name and devices of a spec. Edits that cannot be applied are described in `skipped`."""
     name = document["kind"]
     if re.fullmatch(KIND, name, re.ASCII) is None:
         raise ValueError(f"its kind is {name!r}")
-    devices = {str(each["name"]): _edits(each.get("containerEdits") or {}) for each in document["devices"]}
-    return name, Kind(_edits(document.get("containerEdits") or {}), devices)
+    common = _edits(document.get("containerEdits") or {}, (), skipped)
+    devices = {
+        str(each["name"]): _edits(each.get("containerEdits") or {}, common.files, skipped)
+        for each in document["devices"]
+    }
+    return name, Kind(common, devices)
 
 
-def _edits(table: Mapping[str, Any]) -> Edits:
+def _edits(table: Mapping[str, Any], common: Sequence[HostFile], skipped: set[str]) -> Edits:
     variables = (each.partition("=") for each in table.get("env") or ())
+    files = tuple(_files(table.get("mounts") or (), skipped))
+    links = dict(_requested_links(table.get("hooks") or (), skipped))
+    skipped.update(f"{key} is not supported" for key in UNSUPPORTED_EDITS if table.get(key))
     return Edits(
         tuple(filter(None, map(_device, table.get("deviceNodes") or ()))),
-        tuple(_files(table.get("mounts") or ())),
+        (*files, *_linked_files(links, (*common, *files), skipped)),
         tuple((name, value) for name, _, value in variables),
     )
+
+
+def _requested_links(hooks: Sequence[Mapping[str, Any]], skipped: set[str]) -> Iterator[tuple[str, str]]:
+    """Yield the path and the absolute target of each link that a hook would create in the container."""
+    for hook in hooks:
+        program, *arguments = hook.get("args") or (hook["path"],)
+        # The toolkit's hooks are called as `nvidia-cdi-hook NAME` or `nvidia-ctk hook NAME`.
+        name = next((each for each in arguments if each != "hook"), "")
+        if name == SYMLINK_HOOK:
+            for word in (each.removeprefix("--link=") for each in arguments if "::" in each):
+                target, _, link = word.partition("::")
+                yield os.path.normpath(link), os.path.normpath(os.path.join(os.path.dirname(link), target))
+        elif name not in COVERED_HOOKS:
+            skipped.add(f"the hook {f'{program} {name}'.strip()} is not run")
+
+
+def _linked_files(links: Mapping[str, str], mounted: Sequence[HostFile], skipped: set[str]) -> Iterator[HostFile]:
+    """Yield a mount for each link that leads to a mounted file, directly or through other links."""
+    sources = {os.path.normpath(each.target): each.path for each in mounted}
+    for link in links:
+        if link in sources:
+            continue
+        target = link
+        for _ in links:  # bounded, because links may form a cycle
+            if target not in sources:
+                target = links.get(target, target)
+        if target in sources and os.path.isabs(link):
+            yield HostFile(sources[target], link)
+        else:
+            skipped.add(f"the link {link} does not lead to a mounted file")
 
 
 def _device(node: Mapping[str, Any]) -> Device | None:
@@ -154,11 +205,15 @@ def device_file(path: str, target: str = "", access: str = "rw") -> Device | Non
     return Device(Path(path), rule, target or path, open=True)
 
 
-def _files(mounts: Sequence[Mapping[str, Any]]) -> Iterator[HostFile]:
+def _files(mounts: Sequence[Mapping[str, Any]], skipped: set[str]) -> Iterator[HostFile]:
     """Yield what is mounted, and a library under the other names that it has on the host, by which programs know it."""
     for each in mounts:
         path, target = each["hostPath"], each["containerPath"]
-        if (each.get("type") or "bind") not in ("bind", "none") or not os.path.exists(path):
+        if (each.get("type") or "bind") not in ("bind", "none"):
+            skipped.add(f"{target} is not a bind mount")
+            continue
+        if not os.path.exists(path):
+            skipped.add(f"{path} does not exist")
             continue
         yield HostFile(Path(path), target)
         if ".so" in os.path.basename(path):

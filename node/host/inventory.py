@@ -23,7 +23,7 @@ from scheduler.model.resources import Resources
 
 
 class Inventory(msgspec.Struct, frozen=True):
-    """What does not change while the agent runs."""
+    """The capacity and platform of a node. Only its devices can change while the agent runs."""
 
     capacity: Resources
     allocatable: Resources

@@ -52,6 +52,10 @@ class UsageMeter:
         self._cpu_ns: dict[str, int] = {}
         self._sampled_s = trio.current_time()
 
+    def set_inventory(self, inventory: Inventory) -> None:
+        """Report this capacity from the next sample on."""
+        self._inventory = inventory
+
     async def run(self, post: Callable[[Event], None]) -> None:
         """Post a Measured at once and then every INTERVAL_S, until cancelled; what can't be measured is left out."""
         async with trio.open_nursery() as nursery:

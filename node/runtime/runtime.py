@@ -489,6 +489,9 @@ class Runtime(ABC):
         """The list of what `srun` started in a container (steps.py); None where it started nothing."""
         return None
 
+    def allow_devices(self, rules: Sequence[str]) -> None:  # noqa: B027 (plain processes see all devices)
+        """Add device rules, such as "c 10:229 rw", that containers may be granted. Raises HostError."""
+
     def forget_rootfs(self, rootfs: Path) -> None:  # noqa: B027 (a runtime may have nothing to forget)
         """Nothing is kept of an image."""
 

@@ -15,7 +15,7 @@ import trio
 
 from node.allocations.device_grants import DeviceGrants
 from node.host.cdi import read_kinds
-from node.host.instances import InstancePool, read_instances, rules
+from node.host.instances import InstancePool, NoneFree, read_instances, rules
 from node.runtime.factory import lxc_obstacles
 from node.runtime.lxc.runtime import LxcRuntime
 from node.runtime.spec import ContainerSpec
@@ -66,8 +66,10 @@ def public_folder() -> Iterator[Path]:
     shutil.rmtree(folder)
 
 
-@pytest.fixture
-async def host(gpus: tuple[Path, Path], program: tuple[str, ...], public_folder: Path) -> AsyncIterator[Host]:
+@pytest.fixture(params=["at startup", "later"])
+async def host(
+    gpus: tuple[Path, Path], program: tuple[str, ...], public_folder: Path, request: pytest.FixtureRequest
+) -> AsyncIterator[Host]:
     if lxc_obstacles() or shutil.which("busybox") is None:
         pytest.skip("no containers here")
     library, described = public_folder / "libtest.so.1.2", public_folder / "cdi"
@@ -78,9 +80,14 @@ async def host(gpus: tuple[Path, Path], program: tuple[str, ...], public_folder:
     instances = read_instances({"gpu": "a100:fofoca.test/gpu"}, read_kinds([described]), find=False)
     root = Path(tempfile.mkdtemp(prefix="fofoca-lxc."))
     root.chmod(0o711)
-    runtime = LxcRuntime(root, program, f"fofoca-test-{os.getpid()}/{root.name[-8:]}", rules(instances))
+    initial = instances if request.param == "at startup" else {}
+    runtime = LxcRuntime(root, program, f"fofoca-test-{os.getpid()}/{root.name[-8:]}", rules(initial))
     try:
-        yield Host(runtime, DeviceGrants(InstancePool(root / "devices.json", instances), runtime.features))
+        grants = DeviceGrants(InstancePool(root / "devices.json", initial), runtime.features)
+        if not initial:
+            runtime.allow_devices(rules(instances))
+            await grants.update(instances)
+        yield Host(runtime, grants)
     finally:
         with trio.CancelScope(shield=True):
             await runtime.purge()
@@ -111,3 +118,6 @@ async def test_a_container_opens_its_own_device_and_has_no_other(host: Host, bus
     assert said == [f"{device}-{number}\n0 0 yes\na library" for number in range(2)]
     plain = ContainerSpec(name="1.2.1", argv=("ls", "/dev"), rootfs=busybox_image, user_base=300_000)
     assert device not in await output(host, await host.grants.add(plain, Resources(100, 32 << 20)))
+    await host.grants.update({})
+    with pytest.raises(NoneFree):
+        await host.grants.add(plain, request)

@@ -6,13 +6,15 @@ import json
 from pathlib import Path
 
 import pytest
+import trio
 
 from node.config.sections import ResourcesSection
 from node.errors import InvalidConfig
 from node.host.cdi import Device, read_kinds
 from node.host.cgroups.devices import merged
+from node.host.device_watch import DeviceWatch
 from node.host.errors import HostError
-from node.host.instances import InstancePool, amounts, read_instances, rules
+from node.host.instances import InstancePool, Instances, amounts, read_instances, rules
 
 # What `nvidia-ctk cdi generate` writes, with devices that every machine has.
 NVIDIA = """---
@@ -168,3 +170,48 @@ def test_who_names_a_type_gets_it_and_who_names_none_leaves_the_rare_ones(tmp_pa
 def test_who_is_granted_a_device_that_all_may_use_has_one_rule_for_it() -> None:
     """The kernel merges them, and the group is compared with what was written."""
     assert merged(["c 1:7 rwm", "c 1:7 rw", "c 10:229 mr"]) == {"c 1:7 rwm", "c 10:229 rm"}
+
+
+def test_symlink_hook_is_emulated_and_other_edits_are_reported(
+    described: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    links = [
+        "--link", "libcuda.so::/usr/lib/libchained.so",
+        "--link=libcuda.so.1::/usr/lib/libcuda.so",
+        "--link", "../libcuda.so.535.1::/usr/lib/gbm/backend.so",
+        "--link", "libcuda.so.535.1::/usr/lib/libcuda.so.1",
+        "--link", "loop::/usr/lib/loop",
+    ]  # fmt: skip
+    hooks = [
+        {"path": "/usr/bin/nvidia-ctk", "args": ["nvidia-ctk", "hook", "create-symlinks", *links]},
+        {"path": "/usr/bin/nvidia-cdi-hook", "args": ["nvidia-cdi-hook", "enable-cuda-compat"]},
+    ]
+    spec = described / "nvidia.yaml"
+    spec.write_text(spec.read_text().replace("hooks: [", f"hooks: [{json.dumps(hooks)[1:-1]}, "))
+    files = read_kinds([described])["nvidia.com/gpu"].common.files
+    names = ["libcuda.so.535.1", "libcuda.so.1", "libchained.so", "libcuda.so", "gbm/backend.so"]
+    assert [each.target for each in files] == [f"/usr/lib/{name}" for name in names]
+    assert {each.path.name for each in files} == {"libcuda.so.535.1"}
+    logged = str([vars(record) for record in caplog.records])
+    for reported in ("enable-cuda-compat is not run", "/usr/lib/loop does not lead", "libnone.so does not exist"):
+        assert reported in logged
+    assert "update-ldcache" not in logged
+
+
+async def test_late_and_changed_specs_are_read(described: Path, autojump_clock: object, nursery: trio.Nursery) -> None:
+    late = described.with_name("late")
+    watch = DeviceWatch({}, find=True, folders=[late])
+    assert watch.instances == {}
+    send, changes = trio.open_memory_channel[Instances](0)
+    nursery.start_soon(watch.run, send.send)
+    described.rename(late)
+    assert amounts({}, await changes.receive()) == {"gpu": 2}
+
+    library = late.with_name("lib") / "libcuda.so.535.1"
+    library.rename(library.with_name("libcuda.so.550.2"))
+    assert (await changes.receive())["gpu"][0].edits.files == ()
+    spec = late / "nvidia.yaml"
+    spec.write_text(spec.read_text().replace("535.1", "550.2"))
+    assert [each.target for each in (await changes.receive())["gpu"][0].edits.files] == ["/usr/lib/libcuda.so.550.2"]
+    spec.unlink()
+    assert await changes.receive() == {}

@@ -128,6 +128,17 @@ class Cgroups:
         except OSError as error:
             raise CgroupError(f"cannot make the control group {self.root}: {error}") from error
 
+    def allow_devices(self, rules: Sequence[str]) -> None:
+        """Add device rules that containers may be granted, after `ensure`. Raises CgroupError."""
+        self._devices = tuple(dict.fromkeys((*self._devices, *rules)))
+        self._plan.cache_clear()
+        hierarchy = self._having("devices")
+        if hierarchy is not None and not hierarchy.unified:
+            try:
+                close_root(hierarchy.mount / self.root, rules)
+            except OSError as error:
+                raise CgroupError(f"cannot allow devices in the control group {self.root}: {error}") from error
+
     def create(self, name: str, limits: Limits, devices: Sequence[str] = ()) -> None:
         """The container's payload with its limits, each read back. A tree left by a former life goes first."""
         self.clear_former(name)

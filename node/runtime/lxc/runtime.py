@@ -475,6 +475,12 @@ class LxcRuntime(Runtime):
             self._clean(name)
         return containers
 
+    def allow_devices(self, rules: Sequence[str]) -> None:
+        try:
+            self._cgroups.allow_devices(rules)
+        except CgroupError as error:
+            raise HostError(str(error)) from error
+
     def forget_rootfs(self, rootfs: Path) -> None:
         self._kept.forget_image(rootfs)
         self._around.forget_image(rootfs)
