@@ -33,6 +33,12 @@ setsid fofoca agent --config /tmp/own/agent.toml >/tmp/own/log 2>&1 </dev/null &
 echo $! >/tmp/own/pid
 until grep -q ready /tmp/own/log; do sleep 0.1; done
 """
+OPERATORS_ETCD = """
+printf '[Service]\\nExecStart=/bin/sleep infinity\\n[Install]\\nWantedBy=multi-user.target\\n' \\
+    >/etc/systemd/system/etcd.service
+systemctl daemon-reload; systemctl enable --now --quiet etcd
+"""
+ETCD_STATE = "systemctl is-enabled etcd; systemctl is-active etcd"
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.root,
@@ -136,6 +142,42 @@ def test_an_etcd_that_was_there_goes_on_as_it_was(host: BootedCopy, packages: Pa
     assert host(asked).text.split() == ["disabled", "inactive"]
 
 
+def etcd_package(host: BootedCopy, version: int) -> str:
+    """Build a stand-in for etcd-server whose service needs no network, and return its path."""
+    control = f"Package: etcd-server\\nVersion: {version}\\nArchitecture: all\\nMaintainer: test\\nDescription: test\\n"
+    unit = "[Service]\\nExecStart=/bin/sleep infinity\\n[Install]\\nWantedBy=multi-user.target\\n"
+    host.ok(f"""mkdir -p /tmp/etcd/DEBIAN /tmp/etcd/lib/systemd/system && cd /tmp/etcd
+        printf '{control}' >DEBIAN/control; printf '{unit}' >lib/systemd/system/etcd.service
+        printf '#!/bin/sh\\nsystemctl daemon-reload; systemctl enable --now etcd\\n' >DEBIAN/postinst
+        chmod 755 DEBIAN DEBIAN/postinst; dpkg-deb --build . /tmp/etcd{version}.deb""")
+    return f"/tmp/etcd{version}.deb"
+
+
+def test_only_an_etcd_service_that_the_installation_introduced_is_disabled(
+    host: BootedCopy, packages: Packages
+) -> None:
+    def state_after_installing_both(etcd_version: int) -> list[str]:
+        host.ok(f"dpkg --unpack {etcd_package(host, etcd_version)} /mnt/{packages.present}.deb")
+        host.ok("dpkg --configure --pending")
+        return host(ETCD_STATE).text.split()
+
+    purge = "systemctl disable --now etcd; dpkg --purge --force-depends etcd-server"
+    host.ok(f"{purge}; {OPERATORS_ETCD}")
+    assert state_after_installing_both(1) == ["enabled", "active"], "the operator's own unit"
+    host.ok(f"{purge}; rm /etc/systemd/system/etcd.service")
+    assert state_after_installing_both(1) == ["disabled", "inactive"], "a new dependency"
+    host.ok("systemctl enable --now etcd")
+    assert state_after_installing_both(2) == ["enabled", "active"], "upgraded in the same run"
+
+
+def test_prepare_host_leaves_an_operators_etcd_enabled(host: BootedCopy, packages: Packages) -> None:
+    """The operator's etcd is not on the PATH, so the script installs Debian's. The copy has no network for apt-get."""
+    shutil.copy(ROOT / "tools" / "prepare-host", packages.folder)
+    host.ok(f"rm -f /usr/bin/etcd; mkdir -p /tmp/bin; ln -sf /bin/true /tmp/bin/apt-get; {OPERATORS_ETCD}")
+    assert "etcd-server" in host.ok("PATH=/tmp/bin:$PATH /mnt/prepare-host")
+    assert host(ETCD_STATE).text.split() == ["enabled", "active"]
+
+
 @pytest.fixture
 def node(host: BootedCopy, packages: Packages) -> BootedCopy:
     """It has the package, and its agent is enabled and runs."""
@@ -216,6 +258,21 @@ def test_a_removal_that_cannot_know_what_to_end_disturbs_nothing(node: BootedCop
     node.ok("cp /tmp/sound /etc/fofoca/agent.toml")
     assert (refused.code, "there is no such setting" in refused.text) == (1, True), refused.text
     assert state(node) == "enabled active"
+
+
+def test_package_survives_a_new_default_python(node: BootedCopy, tree: Path) -> None:
+    assert re.search(r"Depends: python3\.\d+, ", (tree / "DEBIAN" / "control").read_text())
+    node.ok("mv /usr/bin/python3 /usr/bin/python3.saved")
+    ran = node("fofoca version")
+    node.ok("mv /usr/bin/python3.saved /usr/bin/python3")
+    assert ran.code == 0, ran.text
+
+
+def test_removal_succeeds_without_a_working_python(node: BootedCopy) -> None:
+    node.ok("ln -sf /bin/false /usr/lib/fofoca/bin/python3")
+    assert "its Python no longer runs" in node.ok("dpkg --remove fofoca")
+    assert node("systemctl is-active fofoca").code != 0
+    node.ok("test -s /etc/fofoca/cluster.key && test -s /var/lib/fofoca/ledger.db")
 
 
 def test_a_removal_ends_containers_and_a_purge_takes_nothing_in_use(node: BootedCopy) -> None:
