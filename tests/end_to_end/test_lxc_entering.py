@@ -15,11 +15,13 @@ import pytest
 import trio
 
 from node.allocations.exec_process import ExecRequest, Holders, Session
+from node.allocations.probes import probe
 from node.runtime.errors import EnterError
 from node.runtime.lxc.runtime import LxcRuntime
 from node.runtime.session_holder import END, READ, RUNS
 from node.runtime.spec import ContainerSpec
 from node.runtime.spec import Session as HostSession
+from scheduler.model.spec.health import Health
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 
@@ -69,6 +71,15 @@ async def test_it_is_confined_as_the_container_itself(
     assert facts(status)["Seccomp"] == ["2"]
     groups = status.replace("/.lxc\n", "/\n")  # the leaf that LXC makes on v2 for what enters, below the same limits
     assert groups.partition("\n\n")[2] == own.partition("\n\n")[2], "control groups and namespaces"
+
+
+async def test_command_health_check_runs_in_the_container(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    """In the emulated guest this covers AppArmor 4, under which lxc-attach has its own label."""
+    await started(lxc_runtime, spec(busybox_image, "exec sleep 600"))
+    check = Health(command=("test", "-e", "/tmp/ready"), timeout_s=60.0)
+    assert (await probe(lxc_runtime, "1.1.1", "", check)).startswith("exit code 1")
+    assert await entered(lxc_runtime, "touch /tmp/ready") == ""
+    assert await probe(lxc_runtime, "1.1.1", "", check) == ""
 
 
 async def test_the_kernel_ends_it_as_soon_as_the_container(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
