@@ -82,7 +82,7 @@ class OwnPart:
         """
         self.process.end()
         for path in self._folder.glob("*"):
-            if not is_set_aside(path):
+            if path.is_file() and not is_set_aside(path):
                 path.unlink()
 
     def obstacle(self) -> str:
