@@ -132,14 +132,11 @@ def state(host: BootedCopy) -> str:
 
 
 def test_an_etcd_that_was_there_goes_on_as_it_was(host: BootedCopy, packages: Packages) -> None:
-    """One that comes along with the package is switched off, for agents run their own."""
-    asked = "systemctl is-enabled etcd; systemctl is-active etcd"
-    host.ok("systemctl enable --now --quiet etcd")
-    before = host(asked).text
+    """A marker from an interrupted earlier installation must not disable it either."""
+    host.ok("systemctl enable --now --quiet etcd; touch /run/fofoca.etcd-came-along")
+    before = host(ETCD_STATE).text
     install(host, packages.present)
-    assert host(asked).text == before
-    host.ok("touch /run/fofoca.etcd-came-along; dpkg-reconfigure fofoca")
-    assert host(asked).text.split() == ["disabled", "inactive"]
+    assert host(ETCD_STATE).text == before
 
 
 def etcd_package(host: BootedCopy, version: int) -> str:
