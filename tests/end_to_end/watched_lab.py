@@ -31,6 +31,7 @@ NODES = 4
 AHEAD = "import time\nright = time.time\ntime.time = lambda: right() + 3600\n"
 UNIFIED = Path("/sys/fs/cgroup/cgroup.controllers").exists()
 THRASH_S = 30
+HANG_ATTEMPTS = 4
 QUIET_S = 40.0
 """So long after a fault is mended its alerts may go on."""
 
@@ -127,9 +128,14 @@ def _hang(lab: WatchedLab) -> None:
     with lab.disk.hanging(2 * lab.pace.long_s + 2):
         lab.submit(*ON_N2, "--", "sleep", 600)
     time.sleep(lab.pace.for_s + 3)
-    lab.submit(*ON_N2, "--array", "0-9", "--", "sleep", 600)
-    with lab.disk.hanging(2 * lab.pace.long_s + 2):
-        pass
+    began_s = time.monotonic()
+    for _ in range(HANG_ATTEMPTS):  # the hang may begin before the first start or after the last one
+        lab.submit(*ON_N2, "--array", "0-9", "--", "sleep", 600)
+        with lab.disk.hanging(2 * lab.pace.long_s + 2):
+            pass
+        time.sleep(lab.pace.for_s + 4)
+        if "FofocaStartsSlow n2" in lab.fired(time.monotonic() - began_s):
+            return
 
 
 def _put_clock_ahead(lab: WatchedLab) -> None:
