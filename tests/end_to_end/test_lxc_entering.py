@@ -76,9 +76,9 @@ async def test_it_is_confined_as_the_container_itself(
 async def test_command_health_check_runs_in_the_container(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     """In the emulated guest this covers AppArmor 4, under which lxc-attach has its own label."""
     await started(lxc_runtime, spec(busybox_image, "exec sleep 600"))
-    check = Health(command=("test", "-e", "/tmp/ready"), timeout_s=60.0)
-    assert (await probe(lxc_runtime, "1.1.1", "", check)).startswith("exit code 1")
-    assert await entered(lxc_runtime, "touch /tmp/ready") == ""
+    check = Health(command=("sh", "-c", "test -e /tmp/ready"), timeout_s=60.0)
+    assert await probe(lxc_runtime, "1.1.1", "", check) == "exit code 1"
+    assert await entered(lxc_runtime, ": >/tmp/ready") == ""
     assert await probe(lxc_runtime, "1.1.1", "", check) == ""
 
 
