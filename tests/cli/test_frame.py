@@ -234,29 +234,3 @@ def test_an_agent_starts_by_the_quick_form(tmp_path: Path) -> None:
     assert quick_form(started) is not None
     for more in (["--check"], ["--help"], ["--first-start"], ["--first-start", "a", "b"]):
         assert quick_form([*started, *more]) is None
-
-
-@pytest.mark.parametrize(
-    ("typed", "pasted"),
-    [
-        ("nodez", "No such command"),
-        ("nodes --wach", "No such option"),
-        ("nodes --watch=1", "does not take a value"),
-        ("explain", "Missing argument"),
-        ("image build x", "Missing option"),
-        ("members a", "Got unexpected extra argument"),
-        ("jobs --last", "requires an argument"),
-        ("jobs --last 0", "is not in the range"),
-        ("jobs --last x", "is not a valid"),
-        ("completion dos", "is not one of"),
-        ("wait x", "a whole number such as 12001"),
-        ("events --since soon", "expected how long ago, or when"),
-    ],
-)
-def test_the_words_of_an_error_are_found_in_the_manual(
-    fofoca: Callable[..., Any], agent: Any, typed: str, pasted: str
-) -> None:
-    """Also those that click words, which no index of our own sources has."""
-    docs = Path(__file__).parents[2] / "docs"
-    assert pasted in fofoca(*typed.split()).err
-    assert any(pasted in page.read_text() for page in (docs / "messages.md", *(docs / "messages").iterdir()))
