@@ -16,7 +16,7 @@ setup: $(STAMP)
 	@tools/prepare-host
 
 # If a C compiler is available, the setup also builds the helper programs that start containers.
-$(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(wildcard node/runtime/*.c node/runtime/lxc/*.c)
+$(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(wildcard node/containers/runtime/*.c node/containers/runtime/lxc/*.c)
 	@tools/prepare-host
 	@tools/make-venv $(VENV)
 	@touch $@
@@ -33,8 +33,8 @@ host-for-tests: setup
 	@tools/prepare-host test
 
 test-references: setup
-	@$(BIN)/python -m tests.slurm.asking
-	@$(BIN)/python -m tests.docker.asking
+	@$(BIN)/python -m tests.node.slurm.conformance
+	@$(BIN)/python -m tests.end_to_end.docker.conformance
 
 test-guest: setup
 	@tools/guest-v2 ready

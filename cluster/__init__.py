@@ -12,10 +12,10 @@ from cluster.effects import (
     StateChanged,
     StreamReply,
 )
+from cluster.encryption import BodySealer, KeyRing, derive_key
 from cluster.errors import BadPacket, ClusterError, InvalidConfig, InvalidKey, InvalidState, NotRunning
 from cluster.gossip import Gossip
 from cluster.membership import Address, Identity, Member
-from cluster.seal import BodySealer, KeyRing, derive_key
 from cluster.wire import Status
 
 __all__ = [

@@ -22,8 +22,8 @@ from cluster import wire
 from cluster.config import PACKET_BYTES_MAX, GossipConfig
 from cluster.dissemination import Spreader
 from cluster.effects import Effect, IdentityChanged, OpenStream, SendDatagram
+from cluster.encryption import HEADER_BYTES, SEAL_OVERHEAD_BYTES, SESSION_BYTES, KeyRing, Opener, Sealer
 from cluster.membership import Address, Entry, Identity, MemberTable, short_id
-from cluster.seal import HEADER_BYTES, SEAL_OVERHEAD_BYTES, SESSION_BYTES, KeyRing, Opener, Sealer
 from cluster.state import Buckets, StateStore
 from cluster.suspicion import LocalHealth
 

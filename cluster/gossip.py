@@ -21,11 +21,11 @@ from cluster.anti_entropy import AntiEntropy
 from cluster.config import FRAME_BYTES_MAX, PACKET_BYTES_MAX, GossipConfig, check_name
 from cluster.core import Core, Counters
 from cluster.effects import Effect, NameConflict, StreamReply
+from cluster.encryption import HEADER_BYTES, KeyRing, Opener
 from cluster.errors import BadPacket, InvalidConfig, NotRunning
 from cluster.member_state import MemberStateMachine
 from cluster.membership import Address, Entry, Identity, Member
 from cluster.probe import Prober
-from cluster.seal import HEADER_BYTES, KeyRing, Opener
 from cluster.wire import Status
 
 LEAVE_FANOUT: Final = 8

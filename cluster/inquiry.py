@@ -11,9 +11,9 @@ import random
 
 from cluster import wire
 from cluster.config import FRAME_BYTES_MAX, GossipConfig
+from cluster.encryption import HEADER_BYTES, SESSION_BYTES, KeyRing, Opener, Sealer
 from cluster.errors import BadPacket
 from cluster.membership import short_id
-from cluster.seal import HEADER_BYTES, SESSION_BYTES, KeyRing, Opener, Sealer
 
 
 class Inquiry:

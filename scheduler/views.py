@@ -1,4 +1,5 @@
-"""Jobs, tasks, nodes and the queue as the scheduler shows them: read-only. The API's JSON is node/api/documents.py."""
+"""Jobs, tasks, nodes and the queue as the scheduler shows them: read-only. The API's JSON is
+node/api/schema/documents.py."""
 
 from __future__ import annotations
 

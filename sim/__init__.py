@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from sim.errors import BadTrace, BadValue, SimulationError
     from sim.planning.cluster import Cluster, NodeType, read_cluster, to_cluster
-    from sim.planning.live_copy import Live, read_live, write_live
+    from sim.planning.live_snapshot import Live, read_live, write_live
     from sim.planning.resample import resample_jobs, resample_visits
     from sim.planning.sizing import size
     from sim.planning.sweep import grid, sweep
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 _HOMES = {
     "sim.planning.cluster": ("Cluster", "NodeType", "read_cluster", "to_cluster"),
     "sim.errors": ("BadTrace", "BadValue", "SimulationError"),
-    "sim.planning.live_copy": ("Live", "read_live", "write_live"),
+    "sim.planning.live_snapshot": ("Live", "read_live", "write_live"),
     "sim.replay.nodes": ("Demand", "NodeSpec"),
     "sim.replay.outages": ("Outage", "by_rate", "read_outages"),
     "sim.replay.overcommit": ("Ratios", "overcommit"),

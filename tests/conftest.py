@@ -13,9 +13,9 @@ import pytest
 import trio
 from hypothesis import HealthCheck, settings
 
-from node.runtime import supervisor
-from node.runtime.factory import lxc_obstacles
-from node.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime import supervisor
+from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.lxc.runtime import LxcRuntime
 from tests.flaky import FLAKY
 
 # "same" draws the same examples on every machine, so that a run fails for what changed, not by chance; "search" draws

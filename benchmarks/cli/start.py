@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import median
 
 FOFOCA = str(Path(sys.executable).with_name("fofoca"))
-CALLED = "import sys; from node.cli.slurm.program import run; sys.exit(run('squeue', []))"
+CALLED = "import sys; from node.slurm.commands.program import run; sys.exit(run('squeue', []))"
 COMMANDS = {
     "python": [sys.executable, "-c", "pass"],
     "fofoca version": [FOFOCA, "version"],

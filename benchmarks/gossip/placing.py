@@ -12,7 +12,7 @@ import random
 import time
 
 from scheduler import SchedulerConfig
-from scheduler.core.report_pace import busy_s
+from scheduler.core.report_interval import busy_s
 from scheduler.model.codec import decode
 from scheduler.model.events import Event, SubmitJob
 from scheduler.model.job import ArrayRange, JobSpec

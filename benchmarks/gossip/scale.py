@@ -63,7 +63,7 @@ from scheduler.placement.score import POLICIES
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.shared import Shared
 from scheduler.settings.store import ClusterSettings
-from sim.gossip.formed import acquaint
+from sim.gossip.converged import acquaint
 from sim.gossip.world import SimNode
 from sim.kernel import Kernel
 from sim.network import Link, Network

@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from cluster import GossipConfig, MemberChanged, StateChanged, Status
-from node.agent.memory import settle_memory
+from node.agent.garbage_collection import settle_memory
 from node.peers.gossip import GossipService, GossipSettings
 
 LIVE = (Status.ALIVE, Status.SUSPECT)

@@ -26,11 +26,11 @@ from typing import Any
 
 import trio
 
-from node.api.auth import LOCAL_ADMIN
-from node.host.cgroups import Cgroups, read_demand, remove_tree
-from node.images.busybox import build_busybox_rootfs
-from node.ledger.sqlite import SqliteLedger
-from node.machine.demand import INTERVAL_S
+from node.api.framework.auth import LOCAL_ADMIN
+from node.base.host.cgroups import Cgroups, read_demand, remove_tree
+from node.containers.images.busybox import build_busybox_rootfs
+from node.driver.demand import INTERVAL_S
+from node.ledger.sqlite.ledger import SqliteLedger
 from scheduler.core.records import LEARNT
 from scheduler.executor.learning import ROW
 from scheduler.model.actions import Put

@@ -26,7 +26,7 @@ from typing import Any
 
 from scheduler.overcommit.cpu_peak import STEPS_PER_DAY
 from sim.replay.nodes import Demand, NodeSpec
-from sim.replay.promises import AUTO, Amount, NodePromises
+from sim.replay.overcommit_rules import AUTO, Amount, NodePromises
 from sim.replay.recorded import Machine
 from sim.traces.machines import read_machines
 

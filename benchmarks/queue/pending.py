@@ -25,7 +25,7 @@ from typing import Any
 from goals import Goal, as_json, show
 from lab import Client, agents_cpu_s, job, lab, percentile
 
-from node.agent.memory import settle_memory
+from node.agent.garbage_collection import settle_memory
 from scheduler import SchedulerConfig
 from scheduler.model.events import Event, SubmitJob, SubmitJobs
 from scheduler.model.job import JobSpec

@@ -5,7 +5,8 @@
 sbatch, lxc, raw: the arrays of throughput.py (`sbatch --array`, each task in a container of its own, raw
 `lxc-execute`), by the processor time of each program. `perf` (linux-perf) looks at every core 2,000 times a second;
 what this script started counts by its program's name, the kernel's own threads as `kernel`.
-site: a site nobody knew, as in door/compare.py: the time from its request to the start of each program, and on to its
+site: a site nobody knew, as in gateway/compare.py: the time from its request to the start of each program, and on to
+its
 answer. Needs root.
 """
 
@@ -31,7 +32,7 @@ import steps
 import throughput
 from lab import agents, lab
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "door"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "gateway"))
 from compare import front_end
 
 SAMPLE_MS = 0.5

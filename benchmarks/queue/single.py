@@ -30,9 +30,9 @@ sys.path.append(str(Path(__file__).parents[1] / "runtime"))
 from rivals import make_stamp_image, timed
 from start_overhead import for_lxc_alone, spec
 
-from node.host.cgroups import remove_tree
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.supervisor import build
+from node.base.host.cgroups import remove_tree
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.supervisor import build
 
 Times = dict[str, list[float]]
 PAUSE_S = 0.05

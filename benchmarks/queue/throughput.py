@@ -41,10 +41,10 @@ import trio
 from goals import Goal, as_json, show
 from lab import Client, agents_cpu_s, job, lab
 
-from node.host.cgroups import remove_tree
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.spec import ContainerSpec
-from node.runtime.supervisor import build
+from node.base.host.cgroups import remove_tree
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.spec import ContainerSpec
+from node.containers.runtime.supervisor import build
 
 sys.path.append(str(Path(__file__).parents[1] / "runtime"))
 from start_overhead import for_lxc_alone, make_image, spec

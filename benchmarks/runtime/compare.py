@@ -41,9 +41,9 @@ import trio
 from rivals import RIVALS, Run, Took, make_stamp_image, timed
 from start_overhead import for_lxc_alone, percentile, spec
 
-from node.host.cgroups import remove_tree
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.supervisor import build
+from node.base.host.cgroups import remove_tree
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.supervisor import build
 
 TOGETHER = 8
 WARM_UP = 2

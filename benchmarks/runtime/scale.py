@@ -26,11 +26,11 @@ from pathlib import Path
 import trio
 from start_overhead import BRIDGE, for_lxc_alone, make_image, spec
 
-from node.host.cgroups import remove_tree
-from node.network.bridges import ensure_bridge, remove_interface
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.spec import ContainerSpec
-from node.runtime.supervisor import build
+from node.base.host.cgroups import remove_tree
+from node.containers.network.bridges import ensure_bridge, remove_interface
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.spec import ContainerSpec
+from node.containers.runtime.supervisor import build
 
 TOGETHER = 8
 SAMPLES = 20

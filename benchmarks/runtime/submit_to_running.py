@@ -2,7 +2,8 @@
 
     python benchmarks/runtime/submit_to_running.py [--rounds 30] [--jobs 500] [--network bridge] [--json]
 
-A job prints the monotonic clock (rivals.py): "running" is that moment, counted from just before the HTTP request to n1;
+A job prints the monotonic clock (other_runtimes.py): "running" is that moment, counted from just before the HTTP
+request to n1;
 the job is placed on n2 by constraint. Then JOBS short containers as one array on the lab's nodes give jobs/s; and the
 agents are watched at rest. compare.py has the same beside other runtimes, without network. Needs root, LXC, busybox
 and a C compiler; starts and removes a lab. Leaves nothing behind.

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from node import logs
-from node.allocations.memory_watch import MemoryWatch
-from node.allocations.runner import AllocationRunner
-from node.events.log import EventLog
-from node.machine.home_service import HomeService
-from node.machine.outbox import Outbox
-from node.notify.notifier import Notifier
-from node.sites.local_sites import LocalSites
+from node.agent.notify.notifier import Notifier
+from node.base import logs
+from node.containers.allocations.monitoring.memory_watch import MemoryWatch
+from node.containers.allocations.runner import AllocationRunner
+from node.driver.home_service import HomeService
+from node.driver.outbox import Outbox
+from node.gateway.sites.local_sites import LocalSites
+from node.peers.events.log import EventLog
 from scheduler.model.actions import (
     Action,
     CapMemory,
@@ -37,9 +37,9 @@ from scheduler.model.actions import (
     UpdateContainer,
     WeighContainer,
 )
+from scheduler.model.formatting import first_of
 from scheduler.model.notice import Notice
 from scheduler.model.timeline import Timeline
-from scheduler.model.wording import first_of
 
 ORPHANS_NAMED_MAX = 20
 

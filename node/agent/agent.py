@@ -20,39 +20,39 @@ from pathlib import Path
 
 import trio
 
-from node import logs
-from node.agent import served
+from node.agent import api_setup
 from node.agent.assembly import Assembly, BaseParts, SchedulerParts
 from node.agent.data_directory import DataDirectory
+from node.agent.failover import StandIns
+from node.agent.garbage_collection import look_for_garbage, settle_memory, share_memory
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, known_as
-from node.agent.lost_homes import StandIns
-from node.agent.memory import look_for_garbage, settle_memory, share_memory
 from node.agent.network import join_cluster
 from node.agent.systemd import ServiceManager
-from node.api.rpc import serve_calls
-from node.api.server import serve
-from node.config.agent import AgentConfig
-from node.config.node_address import with_node_address
-from node.config.sections import join_address
-from node.errors import IdentityTaken, NodeError
-from node.events.log import Tell
-from node.host.boot import BootRecord
-from node.host.process_tree import own_children, reap
+from node.api.framework.rpc import serve_calls
+from node.api.framework.server import serve
+from node.base import logs
+from node.base.config.agent import AgentConfig
+from node.base.config.node_address import with_node_address
+from node.base.config.sections import join_address
+from node.base.errors import IdentityTaken, NodeError
+from node.base.host.boot import BootRecord
+from node.base.host.process_tree import own_children, reap
+from node.containers.network.bridges import NetworkError
+from node.containers.runtime.errors import ContainerError
+from node.driver.driver import SchedulerDriver
+from node.driver.members import Members
 from node.ledger.factory import ConfiguredPlace, RecordOwner, open_ledger
 from node.ledger.home_record import HomeRecord, Place
+from node.ledger.managed_etcd.ha_status import KEY as PROTECTION
+from node.ledger.managed_etcd.ha_status import Cards, card_of_lost_home, read_card
+from node.ledger.managed_etcd.ledger_location import RecordPlace
+from node.ledger.managed_etcd.local_member import OwnPart
 from node.ledger.protocol import Content, Ledger, LedgerTaken
 from node.ledger.row_check import check_rows
-from node.ledger.space_reserve import SpaceReserve
+from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
-from node.machine.driver import SchedulerDriver
-from node.machine.members import Members
-from node.network.bridges import NetworkError
+from node.peers.events.log import Tell
 from node.peers.gossip import GossipService
-from node.protection.cards import KEY as PROTECTION
-from node.protection.cards import Cards, card_of_lost_home, read_card
-from node.protection.own_part import OwnPart
-from node.protection.place import RecordPlace
-from node.runtime.errors import ContainerError
 from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation, read_table
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
@@ -401,12 +401,12 @@ class Agent:
             nursery.start_soon(base.protection.renew_trust)
 
     async def _serve(self, base: BaseParts, parts: SchedulerParts) -> None:
-        services = served.services(self._config, base, parts, self._assembly.api_address, self._place)
+        services = api_setup.services(self._config, base, parts, self._assembly.api_address, self._place)
         if self._stands_at:
             services = replace(services, end_stand_in=self._removed.set)
-        listening = served.listening(self._config, self._assembly.containers, self._assembly.tls)
+        listening = api_setup.listening(self._config, self._assembly.containers, self._assembly.tls)
         async with trio.open_nursery() as serving:
-            await serving.start(serve, served.application(services), partial(serve_calls, services), listening)
+            await serving.start(serve, api_setup.application(services), partial(serve_calls, services), listening)
             await serving.start(parts.sites.serve, services.authenticator.verify)
             serving.start_soon(services.authenticator.watch)
             base.members.publish(parts.number, base.gossip.boot_epoch, settled=True)

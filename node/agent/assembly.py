@@ -1,7 +1,8 @@
 """Makes the agent's parts from its configuration, and gives each what it needs. node/agent/agent.py starts them.
 
 First what needs no scheduler, then the scheduler with all that carries out its actions. A part goes into the first of
-the two that has what it needs. What containers are run with is made in containers.py, what the API serves in served.py.
+the two that has what it needs. What containers are run with is made in containers.py, what the API serves in
+api_setup.py.
 """
 
 from __future__ import annotations
@@ -18,61 +19,61 @@ from node.agent.actions import ActionHandlers
 from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
 from node.agent.network import open_configured, settings_of
+from node.agent.notify.notifier import Notifier
 from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
-from node.allocations.allowances import read_allowances
-from node.allocations.disk_watch import DiskWatch
-from node.allocations.exec_sessions import ExecSessions
-from node.allocations.grants import Grants
-from node.allocations.limit_policy import LimitPolicy, read_policy
-from node.allocations.memory_watch import MemoryWatch
-from node.allocations.runner import AllocationRunner
-from node.api.tls import server_context
-from node.config.agent import AgentConfig
-from node.config.sections import split_address
-from node.errors import Busy, NodeError
-from node.events.cluster import ClusterEvents
-from node.events.log import EventLog, Tell
-from node.events.member_news import MemberNews
-from node.host.device_watch import DeviceWatch
-from node.host.inventory import Inventory
-from node.host.secret_files import SecretFiles
-from node.images.exchange import ImageExchange
-from node.images.names import ImageNames
-from node.images.registry.allowed import PURPOSE as REGISTRIES
-from node.images.registry.allowed import AllowedRegistries
-from node.images.registry.client import RegistryClient
-from node.images.registry.shared import SharedRegistries
-from node.images.store import ImageStore
+from node.api.framework.tls import server_context
+from node.base.config.agent import AgentConfig
+from node.base.config.sections import split_address
+from node.base.errors import Busy, NodeError
+from node.base.host.device_watch import DeviceWatch
+from node.base.host.inventory import Inventory
+from node.base.host.mounts.secret_files import SecretFiles
+from node.base.security.job_secrets import JobSecrets
+from node.base.security.secret_box import SecretBox
+from node.containers.allocations.monitoring.disk_watch import DiskWatch
+from node.containers.allocations.monitoring.memory_watch import MemoryWatch
+from node.containers.allocations.resources.allowances import read_allowances
+from node.containers.allocations.resources.grants import Grants
+from node.containers.allocations.resources.limit_policy import LimitPolicy, read_policy
+from node.containers.allocations.runner import AllocationRunner
+from node.containers.allocations.sessions.exec_sessions import ExecSessions
+from node.containers.images.exchange import ImageExchange
+from node.containers.images.names import ImageNames
+from node.containers.images.registry.allowed import PURPOSE as REGISTRIES
+from node.containers.images.registry.allowed import AllowedRegistries
+from node.containers.images.registry.client import RegistryClient
+from node.containers.images.registry.shared import SharedRegistries
+from node.containers.images.store import ImageStore
+from node.containers.network.container_network import ContainerNetwork
+from node.containers.runtime.runtime import Runtime
+from node.containers.volumes.quotas import Rooms
+from node.containers.volumes.registry import VolumeBook
+from node.containers.volumes.user_volumes import OwnVolumes
+from node.driver.disk_space import DiskSpace, NewWorkCheck
+from node.driver.driver import SchedulerDriver
+from node.driver.home_registry import HomeRegistry
+from node.driver.home_service import HomeService
+from node.driver.load_history import LoadWatch
+from node.driver.members import Members
+from node.driver.outbox import Outbox
+from node.driver.service_control import ServiceControl
+from node.driver.usage import UsageMeter
 from node.ledger.backups import LedgerBackups
 from node.ledger.home_record import HomeRecord
+from node.ledger.managed_etcd.high_availability import Protection
+from node.ledger.managed_etcd.local_member import OwnPart
 from node.ledger.protocol import Ledger
-from node.ledger.space_reserve import SpaceReserve
-from node.machine.disk_space import DiskSpace, NewWorkCheck
-from node.machine.driver import SchedulerDriver
-from node.machine.home_registry import HomeRegistry
-from node.machine.home_service import HomeService
-from node.machine.load_watch import LoadWatch
-from node.machine.members import Members
-from node.machine.outbox import Outbox
-from node.machine.service_control import ServiceControl
-from node.machine.usage import UsageMeter
-from node.network.container_network import ContainerNetwork
-from node.notify.notifier import Notifier
+from node.ledger.sqlite.space_reserve import SpaceReserve
+from node.peers.events.cluster import ClusterEvents
+from node.peers.events.log import EventLog, Tell
+from node.peers.events.member_events import MemberNews
 from node.peers.gossip import GossipService, GossipSettings
 from node.peers.gossip_throttle import GossipThrottle
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers, body_sealer
 from node.peers.suspensions import Suspensions
-from node.peers.token_register import TokenRegister
-from node.protection.own_part import OwnPart
-from node.protection.protection import Protection
-from node.runtime.runtime import Runtime
-from node.security.job_secrets import JobSecrets
-from node.security.secret_box import SecretBox
-from node.volumes.book import VolumeBook
-from node.volumes.own import OwnVolumes
-from node.volumes.rooms import Rooms
+from node.peers.token_registry import TokenRegister
 from scheduler import Scheduler, SchedulerConfig
 
 LEFT_GRACE_S = 600.0

@@ -9,40 +9,40 @@ from typing import TYPE_CHECKING, cast
 
 import trio
 
-from node import logs
 from node.agent import user_programs
 from node.agent.data_directory import DataDirectory
-from node.allocations.container_spec import Offered
-from node.allocations.device_grants import DeviceGrants
-from node.allocations.disk_watch import DiskWatch
-from node.allocations.health import checks
-from node.allocations.host_grants import SCRIPT_CALL, HostGrants
-from node.allocations.limit_policy import LimitPolicy
-from node.allocations.limiter import Limiter
-from node.allocations.memory_watch import MemoryWatch
-from node.allocations.output import OutputStore
-from node.allocations.services import RunnerServices
-from node.config.agent import AgentConfig
-from node.errors import NodeError
-from node.host.accounts import Accounts
-from node.host.cores import CorePool, cores_by_memory_node
-from node.host.instances import InstancePool, Instances, amounts, rules
-from node.host.inventory import (
+from node.base import logs
+from node.base.config.agent import AgentConfig
+from node.base.errors import NodeError
+from node.base.host.accounts import Accounts
+from node.base.host.devices.cores import CorePool, cores_by_memory_node
+from node.base.host.devices.device_instances import InstancePool, Instances, amounts, rules
+from node.base.host.inventory import (
     Inventory,
     UsageSampler,
     available_bytes,
     swap_bytes,
     take_inventory,
 )
-from node.host.public_programs import PROGRAMS_FOLDER
-from node.host.user_ranges import UserRanges
-from node.machine.demand import INTERVAL_S as DEMAND_INTERVAL_S
-from node.machine.demand import DemandSampler
-from node.machine.usage import UsageMeter
+from node.base.host.public_programs import PROGRAMS_FOLDER
+from node.base.host.user_ranges import UserRanges
+from node.base.version import version
+from node.containers.allocations.container_spec import Offered
+from node.containers.allocations.monitoring.disk_watch import DiskWatch
+from node.containers.allocations.monitoring.health import checks
+from node.containers.allocations.monitoring.memory_watch import MemoryWatch
+from node.containers.allocations.resources.device_grants import DeviceGrants
+from node.containers.allocations.resources.host_grants import SCRIPT_CALL, HostGrants
+from node.containers.allocations.resources.limit_policy import LimitPolicy
+from node.containers.allocations.resources.limiter import Limiter
+from node.containers.allocations.services import RunnerServices
+from node.containers.allocations.task_logs.output import OutputStore
+from node.containers.runtime.factory import RuntimeKind, lxc_obstacles, open_runtime
+from node.containers.runtime.runtime import Runtime
+from node.driver.demand import INTERVAL_S as DEMAND_INTERVAL_S
+from node.driver.demand import DemandSampler
+from node.driver.usage import UsageMeter
 from node.peers.rpc import Peers
-from node.runtime.factory import RuntimeKind, lxc_obstacles, open_runtime
-from node.runtime.runtime import Runtime
-from node.version import version
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec.health import CHECKS
 from scheduler.model.task_range import OF_ALL, OF_KEPT, RANGES

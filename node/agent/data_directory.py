@@ -9,7 +9,7 @@ import os
 import stat
 from pathlib import Path
 
-from node.host.errors import HostError
+from node.base.host.errors import HostError
 
 # Searchable, not listable: a container's mapped root must reach its own overlay below. What is secret lies in
 # folders and files that are closed themselves.
@@ -23,29 +23,29 @@ class DataDirectory:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.ledger = root / "ledger.db"
-        """The ledger's file (node.ledger.sqlite); its lock and log lie beside it."""
+        """The ledger's file (node.ledger.sqlite.ledger); its lock and log lie beside it."""
         self.ledger_spare = root / "ledger.spare"
-        """Room set aside for the ledger (node.ledger.space_reserve)."""
+        """Room set aside for the ledger (node.ledger.sqlite.space_reserve)."""
         self.ledger_witness = root / "ledger.witness"
         """The file that shows whether the ledger is the one last written here (node.ledger.witness)."""
         self.ledger_copy = root / "ledger.copy"
         """A backup that is being made (node.ledger.backups)."""
         self.homes = root / "homes"
-        """All homes ever heard of (node.machine.home_registry)."""
+        """All homes ever heard of (node.driver.home_registry)."""
         self.events = root / "events.db"
-        """This node's events (node.events.log)."""
+        """This node's events (node.peers.events.log)."""
         self.load = root / "load"
-        """How full this node and its cluster were (node.machine.load_watch)."""
+        """How full this node and its cluster were (node.driver.load_history)."""
         self.notices = root / "notices"
-        """Notifications not sent yet (node.notify.notifier)."""
+        """Notifications not sent yet (node.agent.notify.notifier)."""
         self.own_volumes = root / "volumes"
-        """Users' own volumes (node.volumes.own)."""
+        """Users' own volumes (node.containers.volumes.user_volumes)."""
         self.volume_book = root / "volume-nodes"
-        """On which node each own volume of the cluster lies (node.volumes.book)."""
+        """On which node each own volume of the cluster lies (node.containers.volumes.registry)."""
         self.volume_rooms = root / "volume-rooms"
-        """How much room operators give them (node.volumes.rooms)."""
+        """How much room operators give them (node.containers.volumes.quotas)."""
         self.tokens = root / "tokens"
-        """Tokens that were shown or revoked (node.peers.token_register)."""
+        """Tokens that were shown or revoked (node.peers.token_registry)."""
         self.suspensions = root / "suspensions"
         """The list of suspended users (node.peers.suspensions)."""
         self.images = root / "images"
@@ -53,7 +53,7 @@ class DataDirectory:
         self.containers = root / "containers"
         """One folder a container (node.runtime)."""
         self.boot = root / "boot"
-        """The boot of the host that the other files belong to (node.host.boot)."""
+        """The boot of the host that the other files belong to (node.base.host.boot)."""
         self.run = root / "run"
         """Sockets and other things that a reboot may clear."""
 

@@ -15,20 +15,20 @@ from pathlib import Path
 import msgspec
 import trio
 
-from node import logs
 from node.agent.data_directory import DataDirectory
-from node.config.agent import AgentConfig
-from node.config.sections import join_address
-from node.errors import IdentityTaken, InvalidConfig
-from node.host import cgroups
-from node.host.process_tree import naming
+from node.base import logs
+from node.base.aligned_sleep import rest
+from node.base.config.agent import AgentConfig
+from node.base.config.sections import join_address
+from node.base.errors import IdentityTaken, InvalidConfig
+from node.base.host import cgroups
+from node.base.host.process_tree import naming
+from node.driver.members import Members
 from node.ledger.protocol import Content
 from node.ledger.row_check import AGENT_TABLE, LONG_NUMBER_KEY, NUMBER_KEY, node_number, number_key
 from node.ledger.witness import LedgerWitness
-from node.machine.members import Members
 from node.peers.gossip import GossipService
 from node.peers.gossip_identity import GossipIdentity
-from node.rhythm import rest
 from scheduler.core.clock import format_time
 from scheduler.core.records import (
     ALLOCATIONS,

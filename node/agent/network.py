@@ -8,24 +8,24 @@ from pathlib import Path
 
 import trio
 
-from node import logs
-from node.config.agent import AgentConfig
-from node.config.sections import BRIDGE, split_address
-from node.network import docker, routes
-from node.network.bridges import INTERFACES, NetworkError, has_mark, remove_interface
-from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings, open_network
-from node.network.dns_names import NameQuery, Requester, TaskAddresses
-from node.network.dns_server import HostsServers, Resolver
-from node.network.host_networks import bridge_in_use
-from node.network.nftables import Nftables
-from node.network.peer_networks import KEY, PeerNetworks
-from node.network.pools import Range
-from node.network.service_addresses import POOL, POOL6, POOL_SIZE_MIN
-from node.network.service_names import AskedBy, ServiceNames, ServicesNamed
-from node.network.upkeep import Upkeep
+from node.base import logs
+from node.base.config.agent import AgentConfig
+from node.base.config.sections import BRIDGE, split_address
+from node.containers.network import docker, routes
+from node.containers.network.bridges import INTERFACES, NetworkError, has_mark, remove_interface
+from node.containers.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings, open_network
+from node.containers.network.dns.names import NameQuery, Requester, TaskAddresses
+from node.containers.network.dns.server import HostsServers, Resolver
+from node.containers.network.dns.service_names import AskedBy, ServiceNames, ServicesNamed
+from node.containers.network.host_networks import bridge_in_use
+from node.containers.network.nftables import Nftables
+from node.containers.network.peer_networks import KEY, PeerNetworks
+from node.containers.network.pools import Range
+from node.containers.network.repair import Upkeep
+from node.containers.network.services.service_addresses import POOL, POOL6, POOL_SIZE_MIN
+from node.containers.runtime.runtime import Runtime
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
-from node.runtime.runtime import Runtime
 from scheduler.model.task import AllocationId
 
 log = logs.get("network")

@@ -13,15 +13,15 @@ from pathlib import Path
 
 from node.agent import network
 from node.agent.data_directory import DataDirectory
-from node.config.agent import AgentConfig
-from node.errors import InvalidValue
-from node.host import mount_calls
-from node.host.cgroups import Cgroups
-from node.host.mount_calls import mount_places
+from node.base.config.agent import AgentConfig
+from node.base.errors import InvalidValue
+from node.base.host.cgroups import Cgroups
+from node.base.host.mounts import mount_calls
+from node.base.host.mounts.mount_calls import mount_places
+from node.containers.runtime.lxc.paths import LXC_LOCKS
+from node.ledger.managed_etcd.local_member import OwnPart
 from node.ledger.protocol import LedgerError
 from node.ledger.replacement import read_backup
-from node.protection.own_part import OwnPart
-from node.runtime.lxc.paths import LXC_LOCKS
 from scheduler.core.records import JOBS
 
 OF_ITSELF = ("ledger.*", "homes", "gossip.json", "boot")

@@ -6,16 +6,16 @@ from collections.abc import Iterable
 
 import trio
 
-from node import logs
-from node.machine.driver import SchedulerDriver
-from node.machine.service_control import ServiceControl
-from node.network.bridges import NetworkError
-from node.network.container_network import ContainerNetwork
-from node.network.listening_ports import listening_ports
-from node.network.loopback_ports import LoopbackPorts
-from node.network.pools import PortKey
-from node.network.service_addresses import address_route
-from node.network.service_ports import Routes, routes_of
+from node.base import logs
+from node.containers.network.bridges import NetworkError
+from node.containers.network.container_network import ContainerNetwork
+from node.containers.network.listening_ports import listening_ports
+from node.containers.network.pools import PortKey
+from node.containers.network.services.loopback_ports import LoopbackPorts
+from node.containers.network.services.service_addresses import address_route
+from node.containers.network.services.service_ports import Routes, routes_of
+from node.driver.driver import SchedulerDriver
+from node.driver.service_control import ServiceControl
 from scheduler.model.events import PinServiceAddress
 
 SETTLE_S = 0.02

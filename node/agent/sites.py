@@ -6,23 +6,23 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from node import logs
-from node.allocations.exec_sessions import ExecSessions
-from node.config.agent import AgentConfig
-from node.config.sections import split_address
-from node.door.busy_endpoint import BusyEndpoint, open_busy_endpoint
-from node.door.catalogue import Catalogue, follow, read_catalogue
-from node.door.metrics import DoorMetrics
-from node.host.cgroups import Demand
-from node.machine.driver import SchedulerDriver
-from node.machine.home_service import HomeService
-from node.network.container_network import ContainerNetwork
+from node.base import logs
+from node.base.config.agent import AgentConfig
+from node.base.config.sections import split_address
+from node.base.host.cgroups import Demand
+from node.base.security.tokens import Principal
+from node.containers.allocations.sessions.exec_sessions import ExecSessions
+from node.containers.network.container_network import ContainerNetwork
+from node.driver.driver import SchedulerDriver
+from node.driver.home_service import HomeService
+from node.gateway.proxy.busy_endpoint import BusyEndpoint, open_busy_endpoint
+from node.gateway.proxy.catalogue import Catalogue, follow, read_catalogue
+from node.gateway.proxy.metrics import DoorMetrics
+from node.gateway.sites.call_handlers import SiteCallHandlers
+from node.gateway.sites.directory import SiteDirectory
+from node.gateway.sites.image_copies import ImageCopies
+from node.gateway.sites.local_sites import LocalSites
 from node.peers.rpc import Peers
-from node.security.tokens import Principal
-from node.sites.call_handlers import SiteCallHandlers
-from node.sites.directory import SiteDirectory
-from node.sites.image_copies import ImageCopies
-from node.sites.local_sites import LocalSites
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
 from scheduler.model.task import AllocationId
 
@@ -90,7 +90,7 @@ class NodeSites:
             task_status.started()
             return
         listen = split_address("door.listen", self.config.listen)
-        from node.door.server import serve  # few nodes have a door
+        from node.gateway.proxy.server import serve  # few nodes have a door
 
         async with trio.open_nursery() as nursery:
             await nursery.start(serve, listen, self.config, self.directory, self.catalogue, verify, self.metrics)

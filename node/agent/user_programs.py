@@ -5,8 +5,8 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from node.host import public_programs
-from node.runtime import steps
+from node.base.host import public_programs
+from node.containers.runtime import steps
 
 
 def offer(folder: Path, library: Path) -> None:

@@ -9,48 +9,21 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from node import console
-from node.api import (  # noqa: F401 (each declares the requests that it answers)
-    advice,
-    events,
-    exec_sessions,
-    forward,
-    forwarded_requests,
-    held_tasks,
-    images,
-    job_list,
-    jobs,
-    joining,
-    keys,
-    log_pieces,
-    nodes,
-    openapi,
-    problems,
-    protection,
-    queue,
-    registries,
-    schedules,
-    service_routes,
-    settings,
-    signals,
-    sites,
-    steps,
-    task_logs,
-    tokens,
-    trends,
-    update_job,
-    usage,
-    users,
-    volumes,
-)
-from node.api.metrics import Monitoring
-from node.api.request import FORWARDED, SealedEndpoint, read_body
-from node.api.routes import CALLS, ROUTES, Receiver, Resource
-from node.api.rpc import MEDIA_TYPE, carry_out
-from node.api.services import Services
-from node.errors import NotFound
-from node.joining.invitation import PATH as JOIN_PATH
+from node.api import console, openapi
+from node.api.cluster import events, high_availability, joining, keys, nodes, settings, tokens, trends, users
+from node.api.cluster.metrics import Monitoring
+from node.api.framework import forward, forwarded_requests, problems
+from node.api.framework.request import FORWARDED, SealedEndpoint, read_body
+from node.api.framework.routes import CALLS, ROUTES, Receiver, Resource
+from node.api.framework.rpc import MEDIA_TYPE, carry_out
+from node.api.framework.services import Services
+from node.api.jobs import advice, held_tasks, job_list, job_routes, queue, update_job, usage
+from node.api.storage import images, registries, volumes
+from node.api.tasks import exec_sessions, log_transfer, signals, steps, task_logs
+from node.api.workloads import schedules, service_routes, sites
+from node.base.errors import NotFound
 from node.peers.connections import RPC_PATH
+from node.peers.joining.invitation import PATH as JOIN_PATH
 
 __all__ = ["ROUTES", "RPC_PATH", "build"]
 

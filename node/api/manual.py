@@ -18,9 +18,9 @@ from typing import Any, cast
 import msgspec
 
 from node.api.app import ROUTES
-from node.api.job_schema import JobBody
+from node.api.framework.parameters import Parameter
 from node.api.openapi import EXAMPLES
-from node.api.parameters import Parameter
+from node.api.schema.job_schema import JobBody
 from scheduler.model.options import OPTIONS, Option
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.health import Health, HttpCheck

@@ -16,10 +16,10 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from node.api.documents import ProblemDocument
-from node.api.parameters import Parameter
-from node.api.problems import MEDIA_TYPE as PROBLEM
-from node.api.routes import ROUTES, Answer, Route
+from node.api.framework.parameters import Parameter
+from node.api.framework.problems import MEDIA_TYPE as PROBLEM
+from node.api.framework.routes import ROUTES, Answer, Route
+from node.api.schema.documents import ProblemDocument
 
 PATH = "/v1/openapi.json"
 EXAMPLES = Path(__file__).with_name("examples.json")

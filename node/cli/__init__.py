@@ -1,7 +1,7 @@
 """The command line: `fofoca`.
 
     program.py    the table of commands
-    frame.py      what happens with errors: one line, an exit code
+    error_handling.py      what happens with errors: one line, an exit code
     quick.py      the few commands that are asked all the time, started in half the time
     connect.py    which cluster is meant, and how to reach it
     output.py     tables, amounts and JSON on a terminal or in a pipe
@@ -25,9 +25,9 @@ def main() -> NoReturn:
     words = sys.argv[1:]
     quick = None if "_FOFOCA_COMPLETE" in os.environ else quick_form(words)
     if quick is not None:
-        from node.cli import frame
+        from node.cli import error_handling
 
-        frame.run(words, quick)
+        error_handling.run(words, quick)
     from node.cli.program import run
 
     run()

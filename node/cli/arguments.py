@@ -9,15 +9,15 @@ from urllib.parse import quote
 import click
 from click.shell_completion import CompletionItem
 
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.task_ranges import format_ranges, parse_job
 from node.cli import names
 from node.cli.exit_codes import CommandError
-from node.errors import ApiProblem, InvalidValue
-from node.notation.task_ranges import format_ranges, parse_job
 from scheduler.model.options import option_of
 from scheduler.model.ranges import Ranges
 
 if TYPE_CHECKING:
-    from node.client.api_client import Agents
+    from node.base.client.api_client import Agents
 
 JOB_ID_MAX = 2**63 - 1
 

@@ -14,8 +14,8 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
+from node.base.client.api_client import AgentAddress, Agents, parse_address, url_of
 from node.cli.exit_codes import CommandError
-from node.client.api_client import AgentAddress, Agents, parse_address, url_of
 
 if TYPE_CHECKING:
     import click
@@ -122,7 +122,7 @@ def preferences() -> Preferences:
     path = os.path.join(base, "fofoca", "config.toml")
     if not os.path.lexists(path):
         return Preferences()
-    from node.notation.toml_files import read_toml
+    from node.base.notation.toml_files import read_toml
     from scheduler.text_encoding import BadText
 
     try:

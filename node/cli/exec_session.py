@@ -11,8 +11,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from node.client.api_client import Agents, Answer
-from node.errors import AgentUnreachable, ApiProblem, ClientError
+from node.base.client.api_client import Agents, Answer
+from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 
 PIECE_BYTES = 512 * 1024
 WAIT_S = 20.0

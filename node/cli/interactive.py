@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from node.base.client.api_client import Agents
+from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.cli.commands.exec import attach
 from node.cli.commands.wait import may_pass
 from node.cli.exec_session import ExecSession
 from node.cli.exit_codes import TASK_FAILED, CommandError
-from node.client.api_client import Agents
-from node.errors import AgentUnreachable, ApiProblem, ClientError
 
 HOLDER = """\
 n=0

@@ -10,6 +10,8 @@ from typing import Any
 
 import click
 
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.job_syntax import job_name
 from node.cli import connect
 from node.cli.arguments import with_option_names
 from node.cli.exit_codes import CommandError
@@ -17,8 +19,6 @@ from node.cli.options import environment, script
 from node.cli.options.forms import SELF, read
 from node.cli.options.job import DASHES, parameter, typed
 from node.cli.umask import own_umask
-from node.errors import ApiProblem, InvalidValue
-from node.notation.job_syntax import job_name
 from scheduler.model.options import OPTIONS, TOGETHER, Option
 
 ENVIRONMENT = "environment"

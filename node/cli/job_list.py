@@ -7,11 +7,11 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from node.base.errors import ApiProblem
 from node.cli import output
-from node.errors import ApiProblem
 
 if TYPE_CHECKING:
-    from node.client.api_client import Agents
+    from node.base.client.api_client import Agents
 
 
 ASKS = ("CPU", "MEMORY", "RUNS")

@@ -6,9 +6,9 @@ import inspect
 
 import click
 
+from node.base.version import version
 from node.cli.manual import commands
 from node.cli.program import COMMANDS
-from node.version import version
 
 
 def _plain(text: str) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
-from node.errors import ClientError
+from node.base.errors import ClientError
 
 SHOWN_MAX = 200
 ASK_TIMEOUT_S = 2.0

@@ -13,9 +13,9 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any, TextIO
 
+from node.base.plain_text import printable
+from node.base.terminal.streams import verbatim
 from node.cli.exit_codes import CommandError
-from node.cli.streams import verbatim
-from node.plain_text import printable
 
 _COLOURS = {
     "succeeded": "32", "alive": "32", "running": "36", "pending": "33", "suspect": "33",

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 import click
 
-from node.cli import exit_codes, frame, habits
+from node.cli import error_handling, exit_codes, suggestions
 
 # name: (module below node.cli.commands, section of the help, short help); the module's function has the same name
 COMMANDS: dict[str, tuple[str, str, str]] = {
@@ -98,7 +98,7 @@ class LazyGroup(click.Group):
 
 def _print_version(context: click.Context, _option: click.Parameter, asked: bool) -> None:
     if asked and not context.resilient_parsing:
-        from node.version import version
+        from node.base.version import version
 
         print(f"fofoca {version()}")
         context.exit()
@@ -122,7 +122,7 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
 
         completion.register()
         program.main(prog_name="fofoca")
-    frame.run(list(sys.argv[1:] if arguments is None else arguments), _told)
+    error_handling.run(list(sys.argv[1:] if arguments is None else arguments), _told)
 
 
 def _told(words: list[str]) -> int:
@@ -132,14 +132,14 @@ def _told(words: list[str]) -> int:
     try:
         return _invoke(words)
     except click.Abort:
-        return frame.say("interrupted", exit_codes.INTERRUPTED)
+        return error_handling.say("interrupted", exit_codes.INTERRUPTED)
     except click.exceptions.NoArgsIsHelpError as error:
         print(error.format_message())
         return exit_codes.DONE
     except click.UsageError as error:
         return _usage(error)
     except click.ClickException as error:
-        return frame.say(error.format_message(), exit_codes.BAD_INPUT)
+        return error_handling.say(error.format_message(), exit_codes.BAD_INPUT)
 
 
 def _invoke(words: list[str]) -> int:
@@ -157,9 +157,9 @@ def _usage(error: click.UsageError) -> int:
     path = error.ctx.command_path if error.ctx else "fofoca"
     if isinstance(error, click.NoSuchOption | click.NoSuchCommand):
         word = error.option_name if isinstance(error, click.NoSuchOption) else error.command_name
-        if meant := habits.ours(path, word):
-            return frame.say(f"{error.message.rstrip('.')}; here it is {meant}", exit_codes.BAD_INPUT)
+        if meant := suggestions.ours(path, word):
+            return error_handling.say(f"{error.message.rstrip('.')}; here it is {meant}", exit_codes.BAD_INPUT)
     if isinstance(error, click.NoSuchOption | click.NoSuchCommand) and error.possibilities:
         close = f"did you mean {error.possibilities[0]!r}? See"
-        return frame.say(f"{error.message.rstrip('.')}; {close} `{path} --help`", exit_codes.BAD_INPUT)
-    return frame.say(f"{error.format_message().rstrip('.')}; see `{path} --help`", exit_codes.BAD_INPUT)
+        return error_handling.say(f"{error.message.rstrip('.')}; {close} `{path} --help`", exit_codes.BAD_INPUT)
+    return error_handling.say(f"{error.format_message().rstrip('.')}; see `{path} --help`", exit_codes.BAD_INPUT)

@@ -7,9 +7,9 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 
+from node.base.plain_text import printable
+from node.base.terminal.streams import verbatim
 from node.cli import output
-from node.cli.streams import verbatim
-from node.plain_text import printable
 
 STEP_BYTES = 4 << 20
 END = " ..."

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from node.cli.exit_codes import DONE
 
 if TYPE_CHECKING:
-    from node.cli.frame import Command
+    from node.cli.error_handling import Command
 
 
 def quick_form(words: Sequence[str]) -> Command | None:
@@ -30,7 +30,7 @@ def quick_form(words: Sequence[str]) -> Command | None:
 
 
 def _version(_: list[str]) -> int:
-    from node.version import version
+    from node.base.version import version
 
     print(f"fofoca {version()}")
     return DONE

@@ -6,16 +6,16 @@ import gc
 import shlex
 from pathlib import Path
 
+from node.base.errors import IdentityTaken
 from node.cli import exit_codes
 from node.cli.exit_codes import CommandError
-from node.errors import IdentityTaken
 
 
 def run_agent(path: Path, first_start: Path | None) -> None:
     """Run the agent until SIGTERM. `first_start`: a file that exists until the node has started once."""
     gc.disable()  # nothing of what is imported is garbage, and to look for some takes a tenth of the time
     from node.agent import agent
-    from node.config import agent as config
+    from node.base.config import agent as config
     from node.ledger.protocol import LedgerCorrupt
 
     gc.enable()

@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from node.base.client.api_client import Agents, Answer
+from node.base.errors import AgentUnreachable, ApiProblem
 from node.cli.commands.wait import RETRY_S, UNAVAILABLE, may_pass
-from node.client.api_client import Agents, Answer
-from node.errors import AgentUnreachable, ApiProblem
 
 CHUNK_BYTES = 1 << 20
 FOLLOW_WAIT_S = 10.0

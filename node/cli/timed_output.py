@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import NamedTuple
 
+from node.base.errors import AgentUnreachable, ApiProblem
 from node.cli.commands.wait import may_pass
 from node.cli.task_output import Stream, last_answer
-from node.errors import AgentUnreachable, ApiProblem
 
 TIME = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z) ")
 ROUND_S = 0.2

@@ -15,10 +15,10 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from node.host import cgroups
-from node.host.cgroups.files import write
+from node.base.host import cgroups
+from node.base.host.cgroups.files import write
+from node.containers.runtime.lxc.paths import LXC_LOCKS
 from node.lab import layout, network
-from node.runtime.lxc.paths import LXC_LOCKS
 
 KILL_TIMEOUT_S = 10.0
 POLL_S = 0.02

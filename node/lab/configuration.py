@@ -88,7 +88,7 @@ def write_hosts(nodes: Iterable[LabNode]) -> None:
 
 
 def create_key() -> None:
-    from node.security import keys
+    from node.base.security import keys
 
     keys.create_key(layout.key_path())
 

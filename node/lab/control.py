@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from node.client import cluster_protection
-from node.errors import ClientError
-from node.images import upload
+from node.base.client import high_availability
+from node.base.errors import ClientError
+from node.containers.images import upload
 from node.lab import administrator, cleanup, configuration, hosts, layout, network, state
 from node.lab.errors import LabFailure, LabMisuse
 from node.lab.hosts import Plan
@@ -141,8 +141,8 @@ def heal() -> None:
 
 def import_busybox(lab: Lab) -> dict[str, Any] | None:
     """Build the image `busybox` of the machine's own static busybox and store it; None where the machine has none."""
-    from node.host.errors import HostError
-    from node.images.busybox import build_busybox_rootfs
+    from node.base.host.errors import HostError
+    from node.containers.images.busybox import build_busybox_rootfs
 
     folder = layout.state_folder() / IMAGE
     try:
@@ -201,7 +201,7 @@ def _build(plan: Plan, progress: Progress) -> Lab:
 
 def _protect(lab: Lab) -> None:
     try:
-        cluster_protection.order(agents(lab), protected=True, meanwhile=lambda: require_agents(lab.nodes))
+        high_availability.order(agents(lab), protected=True, meanwhile=lambda: require_agents(lab.nodes))
     except ClientError as error:
         require_agents(lab.nodes)
         raise LabFailure(f"the lab can't be protected: {error}") from None

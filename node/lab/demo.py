@@ -19,8 +19,8 @@ from typing import Any
 from rich._export_format import CONSOLE_SVG_FORMAT
 from rich.console import Console
 
-from node.client.api_client import Agents
-from node.errors import AgentUnreachable, ApiProblem
+from node.base.client.api_client import Agents
+from node.base.errors import AgentUnreachable, ApiProblem
 from node.lab import cleanup, control, status
 from node.lab.configuration import NodeShape
 from node.lab.demo_tables import Board

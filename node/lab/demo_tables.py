@@ -16,8 +16,8 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from node.client.api_client import Agents
-from node.errors import AgentUnreachable, ApiProblem
+from node.base.client.api_client import Agents
+from node.base.errors import AgentUnreachable, ApiProblem
 
 BAR_CELLS = 16
 OUTPUT_SHOWN_MAX = 48

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.errors import NodeError
+from node.base.errors import NodeError
 
 
 class LabFailure(NodeError):

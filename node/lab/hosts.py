@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from node.host import cgroups
+from node.base.host import cgroups
 from node.lab import configuration, layout, state
 from node.lab.configuration import NodeShape
 from node.lab.errors import LabFailure
@@ -60,7 +60,7 @@ def describe(plan: Plan, isolated: bool) -> tuple[Lab, list[configuration.Endpoi
 def _runtime(plan: Plan, isolated: bool) -> str:
     if plan.runtime != "auto":
         return plan.runtime
-    from node.runtime.factory import lxc_obstacles
+    from node.containers.runtime.factory import lxc_obstacles
 
     return "lxc" if isolated and not lxc_obstacles() else "process"
 

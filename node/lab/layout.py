@@ -9,7 +9,7 @@ import os
 import re
 from pathlib import Path
 
-from node.errors import InvalidValue
+from node.base.errors import InvalidValue
 
 NODES_MAX = 200
 API_PORT = 8642

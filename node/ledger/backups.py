@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import trio
 
-from node.errors import DiskFull
+from node.base.errors import DiskFull
 from node.ledger.origin import Origin, origin
 from node.ledger.protocol import LedgerFull
 

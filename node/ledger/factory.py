@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from node.config.ledger import LedgerSection
+from node.base.config.ledger import LedgerSection
 from node.ledger.home_record import HomeRecord, Place, is_same
 from node.ledger.origin import origin
 from node.ledger.protocol import Content, LedgerError
 from node.ledger.row_check import BadRow, find_bad_rows
-from node.ledger.space_reserve import SpaceReserve
-from node.ledger.sqlite import SqliteLedger
+from node.ledger.sqlite.ledger import SqliteLedger
+from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.core.records import HOST_LOCAL_TABLES
 from scheduler.model.actions import Delete
 
 if TYPE_CHECKING:
-    from node.ledger.etcd import EtcdLedger
-    from node.ledger.etcd_gateway import EtcdAccess, EtcdGateway
+    from node.ledger.etcd.client import EtcdAccess, EtcdGateway
+    from node.ledger.etcd.ledger import EtcdLedger
 
 
 class RecordOwner(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,8 +80,8 @@ async def open_ledger(
 
     async def open_etcd(access: EtcdAccess) -> EtcdLedger:
         # Most nodes have no etcd.
-        from node.ledger.etcd import EtcdLedger, home_prefix
-        from node.ledger.etcd_lock import PATIENCE_S
+        from node.ledger.etcd.ledger import EtcdLedger, home_prefix
+        from node.ledger.etcd.lock import PATIENCE_S
 
         return await EtcdLedger.open(
             place.gateway() if access == place.etcd else gateway(settings, access),
@@ -104,8 +104,8 @@ async def read_home(settings: LedgerSection, cluster: str, home: str, place: Pla
     """Return the record of another home, which may be away; None if it is not in etcd. LedgerError."""
     if place.etcd is None:
         return None
-    from node.ledger.etcd import home_prefix
-    from node.ledger.etcd_reading import read_record
+    from node.ledger.etcd.ledger import home_prefix
+    from node.ledger.etcd.reading import read_record
 
     etcd = place.gateway()
     try:
@@ -128,7 +128,7 @@ async def repair_record(
 
 def configured_etcd(settings: LedgerSection) -> EtcdAccess:
     """Return how the configured etcd is reached, but for the password."""
-    from node.ledger.etcd_gateway import EtcdAccess
+    from node.ledger.etcd.client import EtcdAccess
 
     return EtcdAccess(
         urls=settings.etcd_urls,
@@ -143,7 +143,7 @@ def gateway(settings: LedgerSection, access: EtcdAccess | None = None) -> EtcdGa
     """Return a client of an etcd, the configured one by default. The configuration tells the password in any case.
     InvalidConfig, LedgerError.
     """
-    from node.ledger.etcd_gateway import EtcdGateway
+    from node.ledger.etcd.client import EtcdGateway
 
     access = msgspec.structs.replace(access or configured_etcd(settings), password=settings.etcd_password())
     try:

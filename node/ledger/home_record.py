@@ -25,14 +25,14 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 import msgspec
 import trio
 
-from node import logs
-from node.errors import DiskFull, LedgerAway, NodeError
-from node.ledger.etcd_gateway import EtcdAccess, EtcdGateway
+from node.base import logs
+from node.base.errors import DiskFull, LedgerAway, NodeError
+from node.ledger.etcd.client import EtcdAccess, EtcdGateway
 from node.ledger.group_commit import GroupCommit
 from node.ledger.origin import Origin
 from node.ledger.protocol import Content, Ledger, LedgerClosed, LedgerCorrupt, LedgerError, LedgerTaken
-from node.ledger.space_reserve import SpaceReserve
-from node.ledger.sqlite import SqliteLedger
+from node.ledger.sqlite.ledger import SqliteLedger
+from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.core.records import HOST_LOCAL_TABLES, JOBS, META, TASKS, TIMELINES, task_key
 from scheduler.home.job_ids import last_sequence, stored_timelines
 from scheduler.model.actions import Change, Delete, Put
@@ -40,7 +40,7 @@ from scheduler.model.actions import Change, Delete, Put
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from node.ledger.etcd import EtcdLedger
+    from node.ledger.etcd.ledger import EtcdLedger
 
 PLACE, ETCD = "place", "etcd"
 FILE_ROWS, ETCD_ROWS = 5_000, 100

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Protocol, TypeAlias
 
-from node.errors import NodeError
+from node.base.errors import NodeError
 from scheduler.model.actions import Change, Delete, Put
 
 Content: TypeAlias = Mapping[str, Mapping[str, bytes]]

@@ -16,14 +16,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from node.errors import InvalidValue
-from node.host.durable_file import sync_folder
-from node.ledger import sqlite_file
+from node.base.errors import InvalidValue
+from node.base.host.durable_file import sync_folder
 from node.ledger.origin import Origin, origin, read_origin
 from node.ledger.protocol import Content, LedgerCorrupt
 from node.ledger.row_check import AGENT_TABLE, check_rows, find_bad_rows, node_number, number_key
-from node.ledger.salvage import Salvaged, salvage
-from node.ledger.sqlite_lock import Known, LedgerLock
+from node.ledger.sqlite import database_file
+from node.ledger.sqlite.lock import Known, LedgerLock
+from node.ledger.sqlite.salvage import Salvaged, salvage
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Put
 from scheduler.model.job_id import home_number
@@ -62,8 +62,8 @@ def restore(path: Path, backup: Path, node: str) -> tuple[Backup, Path | None]:
         made = read.origin or origin("backup")
         if made.node and made.node != node:
             raise InvalidValue("FILE", str(backup), f"expected a backup of {node}: this is one of {made.node}")
-        with closing(sqlite_file.connect(copy)) as connection:
-            sqlite_file.mark(connection, made)
+        with closing(database_file.connect(copy)) as connection:
+            database_file.mark(connection, made)
         return read, _put_in_place(path, copy, lock)
 
 
@@ -81,21 +81,21 @@ def repair(path: Path, node: str, *, used: bool, accept_loss: bool) -> Repair:
             if not accept_loss:
                 return Repair(why, salvaged.rows, salvaged.lost)
             new = copy.with_name("new.db")
-            with closing(sqlite_file.connect(new)) as connection:
+            with closing(database_file.connect(new)) as connection:
                 puts = [Put(table, key, value) for table, rows in salvaged.rows.items() for key, value in rows.items()]
-                sqlite_file.write_batch(connection, puts, 1, synced=True)
-                sqlite_file.mark(connection, origin("repair", node))
+                database_file.write_batch(connection, puts, 1, synced=True)
+                database_file.mark(connection, origin("repair", node))
             return Repair(why, salvaged.rows, salvaged.lost, _put_in_place(path, new, lock))
 
 
 def _damage(path: Path, known: Known | None, used: bool) -> str:
     try:
         with _copied(path, path.parent) as copy:
-            sqlite_file.check_before_opening(copy, known, used)
-            with closing(sqlite_file.connect(copy)) as connection:
+            database_file.check_before_opening(copy, known, used)
+            with closing(database_file.connect(copy)) as connection:
                 if known is None:
-                    sqlite_file.number_anew(connection)
-                check_rows(sqlite_file.read_all(connection, path), str(path))
+                    database_file.number_anew(connection)
+                check_rows(database_file.read_all(connection, path), str(path))
     except LedgerCorrupt as error:
         return _without_advice(error)
     return ""
@@ -121,9 +121,9 @@ def _read(path: Path, copy: Path) -> Backup:
         fault = "is empty" if copy.exists() else "does not exist"
         raise InvalidValue("FILE", str(path), f"expected a backup of a ledger; the file {fault}")
     try:
-        sqlite_file.read_changes(copy)
-        with closing(sqlite_file.connect(copy)) as connection:
-            rows = sqlite_file.read_all(connection, path)
+        database_file.read_changes(copy)
+        with closing(database_file.connect(copy)) as connection:
+            rows = database_file.read_all(connection, path)
         check_rows(rows, str(path))
     except (LedgerCorrupt, sqlite3.DatabaseError) as error:
         why = _without_advice(error).replace(str(copy), "it").replace(str(path), "it")
@@ -132,7 +132,7 @@ def _read(path: Path, copy: Path) -> Backup:
 
 
 def _without_advice(error: Exception) -> str:
-    return str(error).removesuffix(f"; {sqlite_file.GO_ON}")
+    return str(error).removesuffix(f"; {database_file.GO_ON}")
 
 
 @contextmanager
@@ -141,13 +141,13 @@ def _copied(path: Path, folder: Path | None) -> Iterator[Path]:
     with TemporaryDirectory(prefix="ledger-", dir=folder) as temporary:
         copy = Path(temporary) / path.name
         try:
-            for source, target in ((path, copy), (sqlite_file.log_path(path), sqlite_file.log_path(copy))):
+            for source, target in ((path, copy), (database_file.log_path(path), database_file.log_path(copy))):
                 with suppress(FileNotFoundError):
                     shutil.copyfile(source, target)
                     target.chmod(0o600)
             yield copy
         except (sqlite3.Error, OSError) as error:
-            raise sqlite_file.translated(path, error) from error
+            raise database_file.translated(path, error) from error
         except LedgerCorrupt as error:
             raise LedgerCorrupt(str(error).replace(str(copy), str(path))) from error
 
@@ -156,11 +156,11 @@ def _put_in_place(path: Path, new: Path, lock: LedgerLock) -> Path | None:
     """Let a file be the ledger; return where the former one is now, if there was one."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     names = (path.with_name(f"{path.name}.{stamp}{more}") for more in chain([""], map("-{}".format, count(2))))
-    former = next(name for name in names if not name.exists() and not sqlite_file.log_path(name).exists())
-    for source, target in ((path, former), (sqlite_file.log_path(path), sqlite_file.log_path(former))):
+    former = next(name for name in names if not name.exists() and not database_file.log_path(name).exists())
+    for source, target in ((path, former), (database_file.log_path(path), database_file.log_path(former))):
         with suppress(FileNotFoundError):
             source.rename(target)
-    lock.remember_for_good(Known(sqlite_file.read_changes(new, durable=True)))
+    lock.remember_for_good(Known(database_file.read_changes(new, durable=True)))
     new.rename(path)
     sync_folder(path.parent)
     return former if former.exists() else None

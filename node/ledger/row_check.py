@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from node.ledger.protocol import Content, LedgerCorrupt
-from node.ledger.sqlite_file import GO_ON, ROWS_NAMED_MAX
+from node.ledger.sqlite.database_file import GO_ON, ROWS_NAMED_MAX
 from scheduler.core.records import (
     ALLOCATIONS,
     JOBS,
@@ -29,6 +29,7 @@ from scheduler.core.records import (
 )
 from scheduler.executor.draining import DRAIN_KEY, DrainRecord
 from scheduler.home.usage import UsageTotals
+from scheduler.model.formatting import first_of
 from scheduler.model.job import JobRecord
 from scheduler.model.job_id import SHORT_NUMBER_MAX
 from scheduler.model.schedule import ScheduleEntry
@@ -36,7 +37,6 @@ from scheduler.model.service import ServiceEntry
 from scheduler.model.settings import SettingEntry
 from scheduler.model.site import SiteRecord
 from scheduler.model.task import TaskRecord
-from scheduler.model.wording import first_of
 
 AGENT_TABLE = "agent"
 NUMBER_KEY, LONG_NUMBER_KEY = "number", "long_number"

@@ -16,8 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from node import logs
-from node.host.durable_file import sync_folder
+from node.base import logs
+from node.base.host.durable_file import sync_folder
 from node.ledger.protocol import Content, Ledger, LedgerReplaced
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Change, Put

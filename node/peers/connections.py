@@ -1,22 +1,22 @@
 """Connections between nodes: sends sealed bodies to other nodes over connections that are kept open.
 
 Speaks the part of HTTP/1.1 that node/peers/minimal_http.py reads, because a general client would cost more than the
-call itself. The command line has its own client, `node.client.api_client`.
+call itself. The command line has its own client, `node.base.client.api_client`.
 """
 
 from __future__ import annotations
 
 import trio
 
-from node.errors import AgentUnreachable
-from node.http.heads import Malformed
-from node.http.streams import BufferedStream, KeptStreams
+from node.base.errors import AgentUnreachable
+from node.base.http.heads import Malformed
+from node.base.http.streams import BufferedStream, KeptStreams
 from node.peers.minimal_http import take_body, take_head
 
 CONNECT_TIMEOUT_S = 5.0
 CONNECTIONS_MAX = 1_000
 KEEP_ALIVE_S = 10.0
-"""Shorter than the time for which the other side keeps an idle connection (node/api/server.py)."""
+"""Shorter than the time for which the other side keeps an idle connection (node/api/framework/server.py)."""
 RPC_PATH = "/internal/v1/rpc"
 TICKET_HEADER = "x-fofoca-ticket"
 

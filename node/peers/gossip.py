@@ -39,13 +39,13 @@ from cluster.effects import (
     StateChanged,
     StreamReply,
 )
+from cluster.encryption import KeyRing
 from cluster.errors import InvalidConfig
 from cluster.gossip import Gossip
 from cluster.membership import Address, Identity, Member
-from cluster.seal import KeyRing
 from cluster.wire import Status
-from node import logs
-from node.http.connections import accept
+from node.base import logs
+from node.base.http.connections import accept
 from node.peers.gossip_identity import GossipIdentity
 from node.peers.gossip_sockets import bind, connect, read_refusals, receive_frame, send_frame
 from node.peers.name_check import KnownName, NameCheck

@@ -16,7 +16,7 @@ import trio
 
 from cluster.config import FRAME_BYTES_MAX
 from cluster.membership import Address
-from node.http.connections import connected
+from node.base.http.connections import connected
 
 IP_RECVERR: Final = 11
 IPV6_RECVERR: Final = 25

@@ -16,11 +16,11 @@ import msgspec
 import trio
 
 from cluster import InvalidKey, KeyRing
-from cluster.seal import KEY_BYTES
-from node import logs
-from node.errors import Busy, InvalidValue, KeysNotSettled, PeerError
+from cluster.encryption import KEY_BYTES
+from node.base import logs
+from node.base.errors import Busy, InvalidValue, KeysNotSettled, PeerError
+from node.base.security.keys import ClusterKeys, write_keys
 from node.peers.rpc import Peers, of_all
-from node.security.keys import ClusterKeys, write_keys
 
 METHOD = "keys"
 CALL_TIMEOUT_S = 5.0

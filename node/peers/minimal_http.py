@@ -1,6 +1,6 @@
 """A minimal HTTP/1.1 parser for calls between nodes: a head and a body of declared length.
 
-Owns reading within bounds; node/http/heads.py reads the lines of heads. Knows no paths and no calls. Anything else
+Owns reading within bounds; node/base/http/heads.py reads the lines of heads. Knows no paths and no calls. Anything else
 (chunks, repeated fields) is refused; nodes never send it.
 """
 
@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from node.http.heads import HeadTooLarge, Malformed, next_head, read_head, read_length
-from node.http.streams import BufferedStream
+from node.base.http.heads import HeadTooLarge, Malformed, next_head, read_head, read_length
+from node.base.http.streams import BufferedStream
 
 HEAD_BYTES_MAX = 8 * 1024
 

@@ -16,9 +16,9 @@ import trio
 
 from cluster import BadPacket
 from cluster.config import GossipConfig
+from cluster.encryption import KeyRing
 from cluster.inquiry import Inquiry
 from cluster.membership import Address
-from cluster.seal import KeyRing
 from node.peers.gossip_sockets import connect, receive_frame, send_frame
 
 ANSWER_S = 1.0

@@ -22,10 +22,10 @@ from typing import TypeVar
 import msgspec
 import trio
 
+from cluster.encryption import SESSION_BYTES, BodySealer, KeyRing
 from cluster.errors import BadPacket
-from cluster.seal import SESSION_BYTES, BodySealer, KeyRing
-from node import logs
-from node.errors import AgentUnreachable, Busy, CallerError, PeerRefused, PeerUnreachable
+from node.base import logs
+from node.base.errors import AgentUnreachable, Busy, CallerError, PeerRefused, PeerUnreachable
 from node.peers.connections import ConnectionPool
 from scheduler.model.timeline import HomeIndex, Timeline
 

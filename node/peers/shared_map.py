@@ -14,10 +14,10 @@ from typing import Generic, TypeVar
 import msgspec
 import trio
 
-from node import logs
-from node.errors import Busy, PeerError
-from node.host.durable_file import write_durably
-from node.host.errors import HostError
+from node.base import logs
+from node.base.errors import Busy, PeerError
+from node.base.host.durable_file import write_durably
+from node.base.host.errors import HostError
 from node.peers.rpc import Peers, of_all
 
 TELL_TIMEOUT_S = 2.0

@@ -13,10 +13,10 @@ from typing import Annotated
 
 import msgspec
 
-from node.errors import DiskFull
+from node.base.aligned_sleep import rest
+from node.base.errors import DiskFull
 from node.peers.rpc import Peers, of_all
 from node.peers.shared_map import VERSION_MAX, MapExchange, SharedMap
-from node.rhythm import rest
 from scheduler.model.events import SuspensionsChanged
 
 METHOD = "users.suspended"

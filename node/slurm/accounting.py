@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from node.notation.quantities import format_elapsed
+from node.base.notation.quantities import format_elapsed
 from node.slurm.columns import Column, Field, by_widths, plain
 from node.slurm.job_columns import allocated, by_name, group_name, moment, requested
 from node.slurm.jobs import Line, lines

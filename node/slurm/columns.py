@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from node.plain_text import printable
+from node.base.plain_text import printable
 from node.slurm.option_parser import OptionError, Parsed
 
 Item = TypeVar("Item")

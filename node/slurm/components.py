@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from node.errors import InvalidValue
-from node.notation.job_components import Component, write_components
+from node.base.errors import InvalidValue
+from node.base.notation.job_components import Component, write_components
 from node.slurm.sizes import sizes
 
 INHERITED = ("mem", "exclude")

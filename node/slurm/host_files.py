@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from node.errors import InvalidValue
+from node.base.errors import InvalidValue
 from scheduler.text_encoding import BadText, decode_text
 
 BYTES_MAX = 1 << 20

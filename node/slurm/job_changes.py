@@ -6,12 +6,12 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from node.errors import ApiProblem, InvalidValue
-from node.notation.job_syntax import parse_dependencies
-from node.slurm.answers import NEVER_MET, SENTENCES
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.job_syntax import parse_dependencies
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.option_parser import OptionError
 from node.slurm.sizes import LIMIT_BYTES_MIN
+from node.slurm.submission_messages import NEVER_MET, SENTENCES
 from node.slurm.syntax import parse_memory, parse_time
 
 FIELDS = (
@@ -82,7 +82,7 @@ def _until_s(end: str, start_unix_s: float) -> int:
 
 
 def _moment(name: str, value: str) -> float:
-    from node.notation.moments import read_moment
+    from node.base.notation.timestamps import read_moment
 
     return read_moment(value, name, time.time())
 

@@ -9,10 +9,10 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from node.notation.host_lists import compress_hosts
-from node.notation.task_ranges import element_number, format_ranges, parse_ranges
+from node.base.notation.host_lists import compress_hosts
+from node.base.notation.task_ranges import element_number, format_ranges, parse_ranges
+from scheduler.model.formatting import PREEMPTED_ON
 from scheduler.model.ranges import Ranges
-from scheduler.model.wording import PREEMPTED_ON
 
 DEFAULT_PARTITION = "all"
 """The name of the nodes where no partition is set."""
@@ -46,7 +46,7 @@ _ENDS = {
 CRASHES = (4, 6, 7, 8, 11)
 """SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV."""
 NO_FILE = ("can't write the output file", "can't read the input file")
-"""Of what the launcher says (node/runtime/launch.c). People know it by the code 0:53."""
+"""Of what the launcher says (node/containers/runtime/launch.c). People know it by the code 0:53."""
 
 _BY_NAME = ("node=", "node in (", "node!=", "node not in (")
 """How constraints begin that name nodes."""

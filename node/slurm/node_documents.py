@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from node.notation.host_lists import compress_hosts
+from node.base.notation.host_lists import compress_hosts
 from node.slurm.documents import number
 from node.slurm.nodes import Partition, cores, extras, features, megabytes, reason, state_of, totals
 from node.slurm.show import VERSION

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from node.notation.host_lists import compress_hosts
+from node.base.notation.host_lists import compress_hosts
 from node.slurm.columns import Column, plain
 from node.slurm.job_columns import memory, moment
 from node.slurm.jobs import DEFAULT_PARTITION
@@ -92,7 +92,7 @@ def _meets_all(node: Mapping[str, Any], constraints: Iterable[str]) -> bool:
 
 
 def _meets(labels: Mapping[str, str], text: str) -> bool:
-    from node.api.syntax import parse_constraints
+    from node.api.schema.syntax import parse_constraints
     from scheduler.placement.fit import first_unmet
 
     return first_unmet(parse_constraints(text), labels) is None

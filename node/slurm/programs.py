@@ -9,7 +9,7 @@ import re
 import shlex
 from collections.abc import Iterator, Sequence
 
-from node.notation.task_ranges import parse_ranges
+from node.base.notation.task_ranges import parse_ranges
 from node.slurm.option_parser import OptionError
 from scheduler.model.ranges import Ranges
 

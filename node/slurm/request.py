@@ -12,10 +12,17 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from node.errors import InvalidValue
-from node.notation.host_lists import expand_hosts
-from node.notation.job_components import VARIABLE
-from node.notation.job_syntax import SUBMIT_LINE, counts, job_name, parse_dependencies, parse_occasions, parse_warning
+from node.base.errors import InvalidValue
+from node.base.notation.host_lists import expand_hosts
+from node.base.notation.job_components import VARIABLE
+from node.base.notation.job_syntax import (
+    SUBMIT_LINE,
+    counts,
+    job_name,
+    parse_dependencies,
+    parse_occasions,
+    parse_warning,
+)
 from node.slurm.jobs import DEFAULT_PARTITION, QOS
 from node.slurm.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
 from node.slurm.syntax import parse_memory, parse_time
@@ -246,7 +253,7 @@ def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
     if options.get("dependency"):
         queueing |= parse_dependencies(options["dependency"], unit="m")
     if "begin" in options:
-        from node.notation.moments import read_moment
+        from node.base.notation.timestamps import read_moment
 
         queueing["begin_unix_s"] = read_moment(options["begin"], "begin", time.time())
     if "nice" in options:

@@ -13,9 +13,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Generic
 
-from node.notation.host_lists import compress_hosts
-from node.notation.quantities import format_elapsed
-from node.plain_text import printable
+from node.base.notation.host_lists import compress_hosts
+from node.base.notation.quantities import format_elapsed
+from node.base.plain_text import printable
 from node.slurm import job_columns, nodes
 from node.slurm.columns import Column, Item
 from node.slurm.job_columns import allocated, expected_end, memory, moment, requested

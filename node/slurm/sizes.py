@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from node.errors import InvalidValue
+from node.base.errors import InvalidValue
 from node.slurm.syntax import parse_memory
 
 GPU = "gpu"

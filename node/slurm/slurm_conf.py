@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from node.errors import InvalidValue
-from node.notation.host_lists import expand_hosts
+from node.base.errors import InvalidValue
+from node.base.notation.host_lists import expand_hosts
 from node.slurm.syntax import parse_time
 
 DAY_S = 86_400.0

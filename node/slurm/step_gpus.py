@@ -1,7 +1,7 @@
 """Which of its job's GPUs a step has, and which of those each of its tasks sees.
 
 After srun(1): `--gpus` and its like, `--gres`, `--gpu-bind`. Which ones are free says the job's list of steps
-(node/runtime/srun.c); a task is told of its own by the variables that programs know GPUs by.
+(node/containers/runtime/srun.c); a task is told of its own by the variables that programs know GPUs by.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from node.errors import InvalidValue
+from node.base.errors import InvalidValue
 from node.slurm.option_parser import OptionError
 from node.slurm.sizes import GPU, extras_named, gpus_of_task
 

@@ -1,6 +1,7 @@
 """Steps of a job: which of its nodes get which tasks, and what the program that starts them there is told.
 
-Owns what `srun`'s options for a step mean, and the form of the orders that node/runtime/srun.c reads. May not
+Owns what `srun`'s options for a step mean, and the form of the orders that node/containers/runtime/srun.c reads. May
+not
 know: HTTP, processes.
 """
 
@@ -10,9 +11,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from node.errors import InvalidValue
-from node.notation.host_lists import expand_hosts, hosts_in_order, repeated
-from node.notation.task_ranges import format_ranges, parse_job
+from node.base.errors import InvalidValue
+from node.base.notation.host_lists import expand_hosts, hosts_in_order, repeated
+from node.base.notation.task_ranges import format_ranges, parse_job
 from node.slurm.option_parser import OptionError, Parsed, Table, refuse
 from node.slurm.syntax import parse_time
 from scheduler.model.ranges import joined

@@ -1,4 +1,4 @@
-"""How Slurm writes times, memory and signals: read and written. Host lists and job ids are in node/notation/.
+"""How Slurm writes times, memory and signals: read and written. Host lists and job ids are in node/base/notation/.
 
 After the manual pages of sbatch, squeue and scontrol. Owns no option and no command.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from node.errors import InvalidValue
+from node.base.errors import InvalidValue
 
 UNLIMITED = frozenset({"unlimited", "infinite", "-1"})
 

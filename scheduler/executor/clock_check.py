@@ -13,7 +13,7 @@ from scheduler.core.clock import WallClock
 from scheduler.model.report import Report
 
 AGREE_S = 30.0
-"""Nodes whose clocks differ by more refuse each other's calls (`cluster.seal`)."""
+"""Nodes whose clocks differ by more refuse each other's calls (`cluster.encryption`)."""
 
 
 class _Clock(NamedTuple):

@@ -17,12 +17,12 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import META, Rows
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.events import Drain, SetAccepting
+from scheduler.model.formatting import first_of
 from scheduler.model.job import JobKind
 from scheduler.model.messages import BATCH_MAX, Evict
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.report import NO_REASON, REASON_CHARS_MAX
 from scheduler.model.task import Allocation, AllocationId
-from scheduler.model.wording import first_of
 
 DRAIN_KEY = "accepting"
 HOMES_TOLD_MAX = 3

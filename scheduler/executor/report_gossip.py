@@ -1,7 +1,8 @@
 """Decides when this node's report is gossiped, and how much of it.
 
 What others have to know (it is drained, something is wrong, its labels) is told at once. How full the node is waits for
-its turn, which comes less often the more nodes there are (`core/report_pace.py`); then only that is told, in a fifth of
+its turn, which comes less often the more nodes there are (`core/report_interval.py`); then only that is told, in a
+fifth of
 the bytes. The leader and the homes of this node's tasks do not wait for gossip. May not know how a report is built.
 """
 
@@ -13,7 +14,7 @@ from math import inf
 import msgspec
 
 from scheduler.core.effects import Effects
-from scheduler.core.report_pace import busy_s, quiet_s
+from scheduler.core.report_interval import busy_s, quiet_s
 from scheduler.executor.report_size import LabelRoom, room_for_labels, within_bounds
 from scheduler.model.actions import Publish
 from scheduler.model.gossip import LABELS_KEY, LOAD_KEY, REPORT_KEY, FurtherLabels, encode_gossip, load_of

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from math import inf
 
 from scheduler.core.effects import Effects
-from scheduler.core.report_pace import busy_s
+from scheduler.core.report_interval import busy_s
 from scheduler.home.attempts import DEFAULT_OPTIONS
 from scheduler.home.gangs import Gangs
 from scheduler.home.jobs import Job

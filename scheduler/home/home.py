@@ -6,7 +6,7 @@ result of a task's newest attempt counts, while that is live. While no job waits
 (`fast_path.py`). Tasks that find no place or are refused go to the leader. Does not know what other homes do, nor how a
 container runs.
 
-`intake.py` handles submissions, `node_answers.py` the answers of nodes. All parts change tasks through
+`intake.py` handles submissions, `node_responses.py` the answers of nodes. All parts change tasks through
 `task_actions.py`.
 """
 
@@ -29,7 +29,6 @@ from scheduler.core.records import (
 )
 from scheduler.home.attempts import AskOptions, Attempts
 from scheduler.home.eligibility import MAY_RUN_ELSEWHERE, Eligibility
-from scheduler.home.ended_or_lost import RestartPolicy
 from scheduler.home.fast_path import FastPath
 from scheduler.home.gangs import Gangs, may_restart
 from scheduler.home.handover import Handovers
@@ -40,12 +39,13 @@ from scheduler.home.jobs import Job, check_parts
 from scheduler.home.known_homes import ABSENCES, KnownHomes
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Phase, Step, phase_of
-from scheduler.home.news import tell_job
-from scheduler.home.node_answers import NodeAnswers
+from scheduler.home.node_responses import NodeAnswers
+from scheduler.home.notices import tell_job
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.requeue import Requeues
 from scheduler.home.reserved_nodes import ReservedNodes
+from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.retention import JobRetention, readable
 from scheduler.home.task_actions import TaskActions
 from scheduler.home.task_ranges import HomeRanges

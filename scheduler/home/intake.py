@@ -18,7 +18,7 @@ from scheduler.home.fast_path import FastPath
 from scheduler.home.job_ids import JobIds
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
-from scheduler.home.news import tell_submitted
+from scheduler.home.notices import tell_submitted
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.user_holds import OWNER
 from scheduler.model.errors import InvalidSpec, NotPossible, Overloaded

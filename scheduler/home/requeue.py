@@ -1,7 +1,7 @@
 """Ends attempts so that their tasks can run elsewhere or later: requeued, evicted or preempted.
 
 What is moved is stopped first, and marked in the ledger: when its end arrives, it is queued again and has cost no
-try. What becomes of it then is for `ended_or_lost.py`.
+try. What becomes of it then is for `restart_policy.py`.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from scheduler.core.records import put_task
 from scheduler.home.handover import Handovers
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.home.news import tell_job
+from scheduler.home.notices import tell_job
 from scheduler.home.task_actions import HomePart, TaskActions
 from scheduler.model.errors import NotPossible
 from scheduler.model.events import RequeueJob
+from scheduler.model.formatting import PREEMPTED_ON
 from scheduler.model.job import JobKind, OnLost
 from scheduler.model.messages import Evict, PreemptDeclined, PreemptTasks
 from scheduler.model.notice import NoticeKind
 from scheduler.model.task import AllocationId
-from scheduler.model.wording import PREEMPTED_ON
 from scheduler.settings.job_policy import OWNER_SUSPENDED
 
 

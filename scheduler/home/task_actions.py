@@ -15,7 +15,7 @@ from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Step, advance, with_late_result
-from scheduler.home.news import tell_step
+from scheduler.home.notices import tell_step
 from scheduler.home.usage import UsageCounters
 from scheduler.model.job import OnLost, State
 from scheduler.model.messages import Stop

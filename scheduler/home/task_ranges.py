@@ -16,8 +16,8 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import META, RANGE, Rows
 from scheduler.home.attempts import AskOptions
 from scheduler.home.bound_range import PER_SLOT_MIN, BoundRange
-from scheduler.home.ended_or_lost import RestartPolicy
 from scheduler.home.jobs import Job
+from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.task_actions import HomePart, TaskActions
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.messages import (

@@ -1,7 +1,7 @@
 """Avoids nodes for a while that could not run a job's tasks, through no fault of the job.
 
 Owns, for each job, which nodes these are, why, and when each may be asked again: after a pause that doubles. Soft: a
-home that restarts asks them anew. Does not know what becomes of the attempt (`ended_or_lost.py`).
+home that restarts asks them anew. Does not know what becomes of the attempt (`restart_policy.py`).
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ ENDED_KEEP_S = 7 * 86_400.0
 
 @dataclass(frozen=True, slots=True)
 class SchedulerConfig:
-    """What operators set (node/config/sections.py), and paces that simulations of large clusters set, too.
+    """What operators set (node/base/config/sections.py), and paces that simulations of large clusters set, too.
 
     Construction raises InvalidSpec, naming the field.
     """

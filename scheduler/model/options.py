@@ -4,7 +4,7 @@ The command line, files of services, the API's errors, what is asked of a node, 
 docs/http-api.md are made of these rows.
 
 To add an option: a field in its struct (`scheduler/model/spec/`), a row here, and the code that carries it out.
-Commands start without msgspec, so this knows no struct; tests/cli/test_option_table.py holds the two together.
+Commands start without msgspec, so this knows no struct; tests/node/cli/test_option_table.py holds the two together.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ from scheduler.model.messages import (
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.ending_gangs import EndingGangs
 from scheduler.queue.holds import HoldSender
-from scheduler.queue.placement_orders import PlacementOrders
+from scheduler.queue.placement_directives import PlacementOrders
 from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.scheduling_pass import SchedulingPass

@@ -21,7 +21,7 @@ from scheduler.model.settings import PreemptMode
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import Node
 from scheduler.queue.backfill import BackfillPlan, QueuedJob
-from scheduler.queue.placement_orders import PlacementOrders
+from scheduler.queue.placement_directives import PlacementOrders
 from scheduler.settings.shared import Part, Shared
 
 ANSWER_S = 10.0

@@ -17,7 +17,7 @@ from scheduler.placement.node import Node
 from scheduler.placement.reasons import backfilled_past, chosen_by_policy
 from scheduler.queue.backfill import BackfillPlan, QueuedJob
 from scheduler.queue.holds import HoldSender
-from scheduler.queue.placement_orders import PlacementOrders
+from scheduler.queue.placement_directives import PlacementOrders
 from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
 from scheduler.settings.shared import Part, Shared

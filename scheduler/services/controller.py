@@ -29,8 +29,8 @@ from scheduler.model.service import Instance, Service, service_key
 from scheduler.model.task import Allocation
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import requirements
+from scheduler.services.completion import may_end
 from scheduler.services.definitions import SERVICE_KIND, Definitions
-from scheduler.services.endings import may_end
 from scheduler.services.instance_spec import fits_where, instance_spec, share_files, spread_over
 from scheduler.services.instances import InstanceTable
 from scheduler.services.observation import ServiceObserver

@@ -25,6 +25,7 @@ from scheduler.core.shares import may_have_more
 from scheduler.core.versioned_map import REMOVED_KEEP_S, VersionedMap, order_of
 from scheduler.model.actions import Publish
 from scheduler.model.errors import Overloaded, UnknownSchedule, UnknownService
+from scheduler.model.formatting import did_you_mean
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import (
     SCHEDULES_MAX,
@@ -38,7 +39,6 @@ from scheduler.model.options import OPTIONS
 from scheduler.model.resources import Resources
 from scheduler.model.schedule import ScheduleEntry
 from scheduler.model.service import Service, ServiceEntry
-from scheduler.model.wording import did_you_mean
 from scheduler.placement.requirements import VERSION
 from scheduler.settings.shared import Part, Shared
 from scheduler.sites.rendezvous import rendezvous_choice

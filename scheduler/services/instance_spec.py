@@ -20,7 +20,7 @@ from scheduler.model.spec.networking import Protocol
 from scheduler.model.spec.service import ServiceMember
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Node
-from scheduler.services.endings import may_end
+from scheduler.services.completion import may_end
 from scheduler.services.projects import project_of
 
 RACK, NODE = "rack", "node"

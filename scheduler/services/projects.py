@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec
 from scheduler.model.service import Service, is_service_name
-from scheduler.services import endings
+from scheduler.services import completion
 from scheduler.services.aliases import aliases_of
 
 LABEL = "compose="
@@ -111,7 +111,7 @@ def is_marked_only(old: JobSpec | None, new: JobSpec) -> bool:
 
 
 def _unmarked(spec: JobSpec) -> JobSpec:
-    labels = tuple(each for each in spec.placement.labels if not each.startswith((LABEL, endings.LABEL)))
+    labels = tuple(each for each in spec.placement.labels if not each.startswith((LABEL, completion.LABEL)))
     return replace(spec, placement=replace(spec.placement, labels=labels))
 
 

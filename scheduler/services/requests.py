@@ -39,8 +39,8 @@ from scheduler.model.service import (
     service_key,
 )
 from scheduler.model.spec.part import require
+from scheduler.services.completion import may_end
 from scheduler.services.controller import ServiceController, sharing_files, tell_service
-from scheduler.services.endings import may_end
 from scheduler.services.instance_spec import instance_spec, share_files
 from scheduler.services.projects import (
     in_same_project,

@@ -15,12 +15,12 @@ import msgspec
 from scheduler.core.clock import WallClock, format_time
 from scheduler.model.config import SchedulerConfig, expected_run_s
 from scheduler.model.errors import InvalidSpec, NotPossible, OwnerOverloaded
+from scheduler.model.formatting import format_duration
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, PendingReason
 from scheduler.model.resources import WHOLE, WHOLE_NODE
 from scheduler.model.settings import EVERYONE, Account, Licence, Partition, Reservation, User
 from scheduler.model.spec.part import require
 from scheduler.model.spec.queueing import ALL_NODES
-from scheduler.model.wording import format_duration
 from scheduler.placement.requirements import requirements
 from scheduler.settings.quotas import charged_account
 from scheduler.settings.store import ClusterSettings

@@ -14,10 +14,10 @@ from scheduler.core.records import SETTINGS, Rows, read_table
 from scheduler.model.actions import Publish
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import SetSetting
+from scheduler.model.formatting import did_you_mean
 from scheduler.model.messages import SettingsSync
 from scheduler.model.notice import Notice, NoticeKind, phrase
 from scheduler.model.settings import AnySetting, Reservation, SettingEntry
-from scheduler.model.wording import did_you_mean
 from scheduler.settings.shared import Part, Shared
 
 GOSSIP_KEY = "settings"

@@ -1,6 +1,6 @@
 """Who is alive, by the real gossip machines: the same membership, codec and seals that the agents run.
 
-Does what node/machine/members.py does between gossip and the scheduling machine, for every host of a fault world. Loss,
+Does what node/driver/members.py does between gossip and the scheduling machine, for every host of a fault world. Loss,
 delay, cuts and dead hosts hit gossip as they hit everything else. Slower to simulate than the model in members.py.
 """
 

@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 
 STEP_S = 1e-6
 GATHER_S = 0.02
-"""What containers do is heard at once after a rest, and then so often, as in node/machine/driver.py."""
+"""What containers do is heard at once after a rest, and then so often, as in node/driver/driver.py."""
 MEASURED_EVERY_S = 2.0
 
 

@@ -1,4 +1,5 @@
-"""The workers of ranges on one host of a fault world: as node/allocations/range_runner.py has them, in virtual time.
+"""The workers of ranges on one host of a fault world: as node/containers/allocations/ranges/range_runner.py has
+them, in virtual time.
 
 They go on while their agent is away, and what they wrote down outlives it; a power loss takes the end of that.
 """

@@ -39,12 +39,12 @@ from scheduler.model.spec.files import Files
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.placement.fit import first_unmet, fits
 from sim.faults.checkers import Checkers, Violation
+from sim.faults.failover import StandIns
 from sim.faults.gossip import GossipMembers
 from sim.faults.host import Host
+from sim.faults.injection import Strikes
 from sim.faults.members import Members
 from sim.faults.plan import LICENCE, LICENCES, PARTITIONS, PREEMPTED_MAX, VOLUME, ClientRequest, Plan, draw_plan
-from sim.faults.stand_ins import StandIns
-from sim.faults.strikes import Strikes
 from sim.kernel import Kernel
 from sim.network import Network
 

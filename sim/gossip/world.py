@@ -29,7 +29,7 @@ from cluster import (
 from cluster.membership import Address
 from scheduler.model.events import Event, MemberUp
 from scheduler.model.gossip import became, heard
-from sim.gossip.formed import acquaint
+from sim.gossip.converged import acquaint
 from sim.kernel import Handle, Kernel
 from sim.network import Network, Request
 

@@ -30,7 +30,7 @@ import msgspec
 from scheduler.model.resources import Resources
 from scheduler.text_encoding import field_fault, parse_toml
 from sim.errors import BadTrace, BadValue
-from sim.planning.live_copy import COPY_BYTES_MAX, Live, parse_live
+from sim.planning.live_snapshot import COPY_BYTES_MAX, Live, parse_live
 from sim.replay.nodes import NodeSpec
 from sim.text_files import Findings, read_text
 
@@ -113,7 +113,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
-    """Read a cluster file, or a copy of a live one (live_copy.py); raises BadTrace, naming the field that is wrong.
+    """Read a cluster file, or a copy of a live one (live_snapshot.py); raises BadTrace, naming the field that is wrong.
 
     `said` gets what is doubtful in it.
     """

@@ -37,7 +37,7 @@ from scheduler.snapshot import JobCopy, NodeSnapshot
 from sim.agents.machines import QUIET_S, Host, Links, Machines, quiet_config
 from sim.errors import BadValue
 from sim.planning.cluster import NodeType
-from sim.planning.live_copy import Live
+from sim.planning.live_snapshot import Live
 
 HORIZON_S = 7 * 86_400.0
 SETTLED_S = 60.0

@@ -37,8 +37,8 @@ from scheduler.settings.shared import Shared
 from scheduler.settings.store import ClusterSettings
 from sim.errors import BadValue
 from sim.replay.charges import Charges
+from sim.replay.instant_orders import NoHolds, OrdersAtOnce, PassAtOnce
 from sim.replay.job_shapes import Host, JobShapes
-from sim.replay.orders_at_once import NoHolds, OrdersAtOnce, PassAtOnce
 from sim.replay.outages import Outage
 from sim.replay.preempting import Preempted, PreemptionAtOnce, Running
 from sim.replay.processor_pool import PoolOrders, PoolPlan, PoolReleases

@@ -2,7 +2,7 @@
 
 Tasks arrive and leave at the trace's times (`overcommit`), or come whenever there is room (`fill`), and are placed by
 what they ask for, against what each node permits: a fixed ratio of what it has, or what a rule has learnt
-(`promises.py`). What they use is another matter (`usage.py`):
+(`overcommit_rules.py`). What they use is another matter (`usage.py`):
 
     memory  when a node's tasks together use more than it has, the kernel kills: here the task that is furthest above
             what it asked for (if none is, the largest); it is started again where it fits, a little later
@@ -28,7 +28,7 @@ from sim.errors import BadValue
 from sim.replay.fleet import Place, make_fleet
 from sim.replay.nodes import Demand, NodeSpec
 from sim.replay.outages import Outage
-from sim.replay.promises import AUTO, STEP_S, Amount, Gossip, NodePromises
+from sim.replay.overcommit_rules import AUTO, STEP_S, Amount, Gossip, NodePromises
 from sim.replay.recorded import Recordings
 from sim.replay.tasks import Landed, Visit, Watch
 from sim.replay.usage import Everything, Step, Usage, relatives_of

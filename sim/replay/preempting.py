@@ -20,7 +20,7 @@ from scheduler.model.settings import PreemptMode
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 from scheduler.queue.backfill import BackfillPlan, QueuedJob
-from scheduler.queue.placement_orders import PlacementOrders
+from scheduler.queue.placement_directives import PlacementOrders
 from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.settings.shared import Shared
 

@@ -14,11 +14,11 @@ from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 from scheduler.queue.backfill import BackfillPlan, QueuedJob
-from scheduler.queue.placement_orders import Order
+from scheduler.queue.placement_directives import Order
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.shared import Shared
 from sim.replay.availability import Releases
-from sim.replay.orders_at_once import OrdersAtOnce
+from sim.replay.instant_orders import OrdersAtOnce
 
 
 class PoolOrders(OrdersAtOnce):

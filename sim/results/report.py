@@ -16,7 +16,7 @@ from typing import Any
 from sim.replay.jobs import Schedule
 from sim.replay.overcommit import NodeUse
 from sim.replay.overcommit import Result as Overcommitted
-from sim.replay.promises import Amount
+from sim.replay.overcommit_rules import Amount
 from sim.replay.tasks import Outcome as Placed
 from sim.results.heat_maps import Grid, busy_nodes, busy_processors, lay_out
 from sim.results.measures import Outcome, Summary, as_text, outcomes, summarise, timeline

@@ -26,9 +26,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from node.host import cgroups
-from node.host.staged_mounts import scratch_obstacle
-from node.runtime.directory_pool import PREFIX
+from node.base.host import cgroups
+from node.base.host.mounts.staged_mounts import scratch_obstacle
+from node.containers.runtime.directory_pool import PREFIX
 from tests.end_to_end.command_line import CommandLine, eventually, files_below, remains_of
 
 SMALL = ("--image", "busybox", "--cpu", "10m", "--memory", "16M", "--attempts", "1")

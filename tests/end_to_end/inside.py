@@ -7,9 +7,9 @@ from pathlib import Path
 
 import trio
 
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.protocol import Exit
-from node.runtime.spec import ContainerSpec
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.protocol import Exit
+from node.containers.runtime.spec import ContainerSpec
 
 BASE = 300_000
 

@@ -18,17 +18,17 @@ from pathlib import Path
 
 import trio
 
-from node.host.staged_mounts import scratch_obstacle
-from node.host.volumes import VolumeRoot
-from node.network.bridges import ensure_bridge, remove_interface
-from node.network.interface import NetworkSpec
-from node.network.pools import AddressPool, Range
-from node.runtime import supervisor
-from node.runtime.directory_pool import PREFIX
-from node.runtime.errors import StartError
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.process import ProcessRuntime
-from node.runtime.spec import ContainerSpec, FileMounts, VolumeMount
+from node.base.host.mounts.staged_mounts import scratch_obstacle
+from node.base.host.mounts.volumes import VolumeRoot
+from node.containers.network.bridges import ensure_bridge, remove_interface
+from node.containers.network.interface import NetworkSpec
+from node.containers.network.pools import AddressPool, Range
+from node.containers.runtime import supervisor
+from node.containers.runtime.directory_pool import PREFIX
+from node.containers.runtime.errors import StartError
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.process import ProcessRuntime
+from node.containers.runtime.spec import ContainerSpec, FileMounts, VolumeMount
 from scheduler.model.spec.files import Scratch
 
 BRIDGE, POOL = "ffcensus", Range.parse("10.213.9.0/24")

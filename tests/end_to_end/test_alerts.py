@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.command_line import PATIENCE, CommandLine, eventually
-from tests.end_to_end.scraped_hour import alerts_after_an_hour, hour_of, names, scraped
-from tests.end_to_end.watched_lab import FAULTS, RULES, SMALL, Pace, watched
+from tests.end_to_end.metrics_extrapolation import alerts_after_an_hour, hour_of, names, scraped
+from tests.end_to_end.monitored_lab import FAULTS, RULES, SMALL, Pace, watched
 
 DASHBOARD = Path(__file__).parents[2] / "packaging" / "grafana" / "fofoca.json"
 needs_prometheus = pytest.mark.skipif(shutil.which("promtool") is None, reason="tools/prepare-host installs prometheus")

@@ -15,20 +15,20 @@ import pytest
 import trio
 
 from cluster import KeyRing
-from node.api import server
-from node.api.rpc import serve_calls
-from node.api.server import Listening, serve
-from node.client.api_client import Agents, parse_address
-from node.errors import AgentUnreachable, ApiProblem, PeerRefused
+from node.api.framework import server
+from node.api.framework.rpc import serve_calls
+from node.api.framework.server import Listening, serve
+from node.base.client.api_client import Agents, parse_address
+from node.base.errors import AgentUnreachable, ApiProblem, PeerRefused
+from node.base.security.tokens import Tokens
 from node.peers.rpc import Peers, body_sealer
-from node.security.tokens import Tokens
-from tests.api.conftest import loaded
+from tests.node.api.conftest import loaded
 
 JOB = {"name": "hello", "argv": ["echo", "hi"], "cpu_milli": 250, "memory_bytes": 64 << 20}
 
 
 def _fakes():
-    path = Path(__file__).parents[1] / "api" / "conftest.py"
+    path = Path(__file__).parents[1] / "node" / "api" / "conftest.py"
     spec = importlib.util.spec_from_file_location("api_fakes", path)
     module = importlib.util.module_from_spec(spec)
     sys.modules["api_fakes"] = module

@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from node.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_obstacles
 from tests.end_to_end.census import census
 from tests.end_to_end.command_line import CommandLine
 

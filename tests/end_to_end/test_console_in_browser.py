@@ -12,8 +12,8 @@ import pytest
 
 from tests.end_to_end.agents import Agents
 from tests.end_to_end.browser import BROWSER, Browser
+from tests.end_to_end.canned_cluster import FAILED_TASKS, LARGE, PreparedCluster
 from tests.end_to_end.command_line import eventually
-from tests.end_to_end.prepared_cluster import FAILED_TASKS, LARGE, PreparedCluster
 
 pytestmark = pytest.mark.skipif(BROWSER is None, reason="no chromium (on Debian: apt-get install chromium)")
 MARKUP = "<img src=x onerror=\"document.title='taken over'\"><script>document.title='taken over'</script>"

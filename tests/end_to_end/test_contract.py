@@ -38,8 +38,8 @@ def lab(fofoca: CommandLine) -> Iterator[dict[str, Any]]:
 
 @pytest.fixture(scope="module")
 def rootfs(lab: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Path:
-    from node.host.errors import HostError
-    from node.images.busybox import build_busybox_rootfs
+    from node.base.host.errors import HostError
+    from node.containers.images.busybox import build_busybox_rootfs
 
     folder = tmp_path_factory.mktemp("image") / "rootfs"
     try:

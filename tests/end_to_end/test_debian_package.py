@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-from node.version import version
+from node.base.version import version
 from tests.end_to_end.booted_copy import SYSTEMD, BootedCopy
 from tests.upgrade import released
 

@@ -15,15 +15,15 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from node.config.agent import from_tables
-from node.host.checks import Severity
-from node.ledger.etcd import EtcdLedger
-from node.ledger.etcd_check import check_etcd
-from node.ledger.etcd_gateway import EtcdAccess, EtcdError, EtcdGateway
+from node.base.config.agent import from_tables
+from node.base.host.preflight.checks import Severity
+from node.ledger.etcd.check import check_etcd
+from node.ledger.etcd.client import EtcdAccess, EtcdError, EtcdGateway
+from node.ledger.etcd.ledger import EtcdLedger
 from node.ledger.factory import gateway
 from node.ledger.protocol import LedgerError
 from scheduler.model.actions import Put
-from tests.ledger.etcd_stores import ETCD, RealEtcd
+from tests.node.ledger.etcd_stores import ETCD, RealEtcd
 
 pytestmark = pytest.mark.skipif(ETCD is None, reason="no etcd (on Debian: apt-get install etcd-server)")
 PREFIX = "/fofoca/test/homes/n1/"

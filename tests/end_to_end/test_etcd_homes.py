@@ -14,7 +14,7 @@ import pytest
 
 from tests.end_to_end.agents import AgentProcess, Agents
 from tests.end_to_end.command_line import eventually
-from tests.ledger.etcd_stores import ETCD, RealEtcd
+from tests.node.ledger.etcd_stores import ETCD, RealEtcd
 
 pytestmark = pytest.mark.skipif(ETCD is None, reason="no etcd (on Debian: apt-get install etcd-server)")
 

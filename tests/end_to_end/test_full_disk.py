@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from node.host.staged_mounts import scratch_obstacle
-from node.runtime.factory import lxc_obstacles
+from node.base.host.mounts.staged_mounts import scratch_obstacle
+from node.containers.runtime.factory import lxc_obstacles
 from tests.end_to_end.command_line import CommandLine, Ran, eventually
 from tests.end_to_end.small_disk import RESERVE_BYTES, SmallDisk
 

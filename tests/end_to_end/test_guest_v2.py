@@ -10,18 +10,18 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-SHORT = ("tests/end_to_end/test_lxc_limits.py", "tests/end_to_end/test_lxc_further_limits.py")
+SHORT = ("tests/end_to_end/test_lxc_limits.py", "tests/end_to_end/test_lxc_extra_limits.py")
 REST = (
-    "tests/contract/test_runtime_contract.py",
+    "tests/node/contract/test_runtime_contract.py",
     "tests/end_to_end/test_lxc_entering.py",
     "tests/end_to_end/test_lxc_escapes.py",
     "tests/end_to_end/test_lxc_files.py",
     "tests/end_to_end/test_lxc_images.py",
     "tests/end_to_end/test_lxc_isolation.py",
-    "tests/end_to_end/test_lxc_opening.py",
+    "tests/end_to_end/test_runtime_selection.py",
     "tests/end_to_end/test_lxc_systemd.py",
-    "tests/end_to_end/test_resolver_forwards.py",
-    "tests/host/test_network_rules.py",
+    "tests/end_to_end/test_dns_forwarding.py",
+    "tests/node/containers/network/test_network_rules.py",
     "-k",
     "not process",
 )
@@ -29,8 +29,8 @@ REST = (
 NETWORKS = ("tests/end_to_end/test_network.py", "tests/end_to_end/test_network_options.py", "-k", "not process")
 LABS = (
     "tests/end_to_end/test_update_limits.py",
-    "tests/end_to_end/test_files_of_jobs.py",
-    "tests/end_to_end/test_inside_tasks.py",
+    "tests/end_to_end/test_volumes_and_secrets.py",
+    "tests/end_to_end/test_exec_and_copy.py",
     "tests/end_to_end/test_memory_bombs.py",
     "-k",
     "not process",
@@ -40,8 +40,8 @@ DEATHS = (
     "tests/end_to_end/test_host_restart.py",
     "tests/end_to_end/test_full_disk.py",
     "tests/end_to_end/test_census.py",
-    "tests/end_to_end/test_supervisor_and_agents_death.py",
-    "tests/end_to_end/test_image_life.py",
+    "tests/end_to_end/test_runtime_crash_recovery.py",
+    "tests/end_to_end/test_image_lifecycle.py",
     "-k",
     "not process",
 )

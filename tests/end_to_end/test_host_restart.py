@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from node.host import cgroups
-from node.host.boot import boot_id
-from node.host.staged_mounts import scratch_obstacle
-from node.runtime.directory_pool import PREFIX
-from node.runtime.factory import lxc_obstacles
+from node.base.host import cgroups
+from node.base.host.boot import boot_id
+from node.base.host.mounts.staged_mounts import scratch_obstacle
+from node.containers.runtime.directory_pool import PREFIX
+from node.containers.runtime.factory import lxc_obstacles
 from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [

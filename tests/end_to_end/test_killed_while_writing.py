@@ -15,13 +15,13 @@ import msgspec
 import pytest
 import trio
 
-from node.allocations.runner import AllocationRunner
-from node.images.store import ImageStore
-from node.runtime import supervisor
-from node.runtime.factory import lxc_obstacles
-from node.runtime.lxc.runtime import LxcRuntime
-from tests.end_to_end.test_supervisor_and_agents_death import traces
-from tests.host.folders import import_folder
+from node.containers.allocations.runner import AllocationRunner
+from node.containers.images.store import ImageStore
+from node.containers.runtime import supervisor
+from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from tests.end_to_end.test_runtime_crash_recovery import traces
+from tests.node.base.host.folders import import_folder
 from tests.node.conftest import MINE, Disk
 
 REPOSITORY = Path(__file__).parents[2]

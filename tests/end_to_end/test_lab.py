@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from node.host import cgroups
-from node.runtime.lxc.paths import LXC_LOCKS
+from node.base.host import cgroups
+from node.containers.runtime.lxc.paths import LXC_LOCKS
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually, remains_of, stop
 
 pytestmark = [pytest.mark.slow]

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.ledger.space_reserve import SpaceReserve
-from node.ledger.sqlite import SqliteLedger
+from node.ledger.sqlite.ledger import SqliteLedger
+from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.model.actions import Put
 
 pytestmark = pytest.mark.skipif(

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.allocations.device_grants import DeviceGrants
-from node.host.cdi import read_kinds
-from node.host.instances import InstancePool, NoneFree, read_instances, rules
-from node.runtime.factory import lxc_obstacles
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.spec import ContainerSpec
+from node.base.host.devices.cdi import read_kinds
+from node.base.host.devices.device_instances import InstancePool, NoneFree, read_instances, rules
+from node.containers.allocations.resources.device_grants import DeviceGrants
+from node.containers.runtime.factory import lxc_obstacles
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.spec import ContainerSpec
 from scheduler.model.resources import Resources
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]

@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 import trio
 
-from node.allocations.exec_process import ExecRequest, Holders, Session
-from node.allocations.probes import probe
-from node.runtime.errors import EnterError
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.session_holder import END, READ, RUNS
-from node.runtime.spec import ContainerSpec
-from node.runtime.spec import Session as HostSession
+from node.containers.allocations.monitoring.probes import probe
+from node.containers.allocations.sessions.exec_process import ExecRequest, Holders, Session
+from node.containers.runtime.errors import EnterError
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.session_holder import END, READ, RUNS
+from node.containers.runtime.spec import ContainerSpec
+from node.containers.runtime.spec import Session as HostSession
 from scheduler.model.spec.health import Health
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]

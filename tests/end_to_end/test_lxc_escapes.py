@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.runtime.errors import StartError
-from node.runtime.lxc import masked_paths, seccomp
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.spec import CAPABILITIES, Privileges
+from node.containers.runtime.errors import StartError
+from node.containers.runtime.lxc import masked_paths, seccomp
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.spec import CAPABILITIES, Privileges
 from tests.end_to_end.inside import Inside
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
@@ -172,7 +172,7 @@ async def test_a_filter_too_tight_for_a_start_is_told_and_does_not_hang(
     inside: Inside, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, filter_text: str
 ) -> None:
     """LXC sets the filter before its own last steps; what it can't say any more, the supervisor's time-out does."""
-    monkeypatch.setattr("node.runtime.lxc.runtime.START_TIMEOUT_S", 2.0)
+    monkeypatch.setattr("node.containers.runtime.lxc.runtime.START_TIMEOUT_S", 2.0)
     tight = tmp_path / "tight.seccomp"
     tight.write_text(filter_text)
     told: str | None

@@ -15,14 +15,14 @@ from typing import Any
 
 import pytest
 
-from node.host.cdi import HostFile
-from node.host.secret_files import SecretFiles
-from node.host.staged_mounts import scratch_obstacle
-from node.host.volumes import VolumeRoot
-from node.runtime.errors import StartError
-from node.runtime.lxc.host_facts import lxcfs_files
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.spec import FileMounts, VolumeMount
+from node.base.host.devices.cdi import HostFile
+from node.base.host.mounts.secret_files import SecretFiles
+from node.base.host.mounts.staged_mounts import scratch_obstacle
+from node.base.host.mounts.volumes import VolumeRoot
+from node.containers.runtime.errors import StartError
+from node.containers.runtime.lxc.host_facts import lxcfs_files
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.spec import FileMounts, VolumeMount
 from scheduler.model.spec.files import Scratch, Tmpfs
 from tests.end_to_end.inside import BASE, Inside, loop_files
 

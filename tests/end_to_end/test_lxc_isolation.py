@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.runtime.errors import StartError
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.protocol import Exit
+from node.containers.runtime.errors import StartError
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.protocol import Exit
 from tests.end_to_end.inside import BASE, Inside
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]

@@ -9,13 +9,13 @@ import psutil
 import pytest
 import trio
 
-from node.host.cgroups import values
-from node.images.stack import locate
-from node.network.interface import NetworkSpec
-from node.runtime.errors import StartError
-from node.runtime.lxc.joining import Joining
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.spec import ContainerSpec
+from node.base.host.cgroups import values
+from node.containers.images.stack import locate
+from node.containers.network.interface import NetworkSpec
+from node.containers.runtime.errors import StartError
+from node.containers.runtime.lxc.cgroup_joiner import Joining
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.spec import ContainerSpec
 from scheduler.overcommit.relief import kernel_score
 from tests.end_to_end.command_line import PATIENCE
 

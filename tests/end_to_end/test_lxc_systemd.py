@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 import trio
 
-from node.images.archive.entries import Bounds
-from node.images.sources import from_archive
-from node.runtime.lxc import apparmor, systemd
-from node.runtime.lxc.runtime import LxcRuntime
-from node.runtime.spec import SYSTEMD_HALT, ContainerSpec, FileMounts
+from node.containers.images.archive.entries import Bounds
+from node.containers.images.sources import from_archive
+from node.containers.runtime.lxc import apparmor, systemd
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.spec import SYSTEMD_HALT, ContainerSpec, FileMounts
 from tests.conftest import shared_folder
-from tests.docker.images import SYSTEMD, archives
+from tests.end_to_end.docker.images import SYSTEMD, archives
 from tests.end_to_end.inside import Inside
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]

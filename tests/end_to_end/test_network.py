@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from node.containers.runtime.factory import lxc_obstacles
 from node.lab import layout
-from node.runtime.factory import lxc_obstacles
 from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [

@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from node.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_obstacles
 from tests.end_to_end.command_line import CommandLine, eventually, files_below
 
 pytestmark = [

@@ -14,9 +14,9 @@ import pytest
 
 from node.api.app import ROUTES
 from node.api.manual import heading
-from node.client.api_client import Agents, parse_address
-from node.errors import ApiProblem
-from node.security.tokens import Role, id_of
+from node.base.client.api_client import Agents, parse_address
+from node.base.errors import ApiProblem
+from node.base.security.tokens import Role, id_of
 from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from node.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_obstacles
 from tests.end_to_end.command_line import FOFOCA, PATIENCE, CommandLine, eventually
 from tests.end_to_end.transcript import lines_of
 

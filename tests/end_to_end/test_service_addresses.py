@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from node.images.busybox import build_busybox_rootfs
-from node.runtime.factory import lxc_obstacles
+from node.containers.images.busybox import build_busybox_rootfs
+from node.containers.runtime.factory import lxc_obstacles
 from tests.end_to_end.command_line import CommandLine, Ran, eventually
 from tests.end_to_end.load import Load
 

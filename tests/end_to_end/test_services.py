@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from node.runtime.factory import lxc_obstacles
-from tests.docker.images import archives
+from node.containers.runtime.factory import lxc_obstacles
 from tests.end_to_end.command_line import FOFOCA, PATIENCE, CommandLine, eventually
+from tests.end_to_end.docker.images import archives
 from tests.end_to_end.load import Load
 from tests.end_to_end.transcript import follow
 

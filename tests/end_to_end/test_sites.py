@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from node.door.catalogue import DEMO
-from node.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_obstacles
+from node.gateway.proxy.catalogue import DEMO
 from scheduler.model.config import SITE_LINGER_S
 from tests.end_to_end.command_line import CommandLine, eventually, stop
 
-CLIENT = str(Path(__file__).with_name("door_client.py"))
+CLIENT = str(Path(__file__).with_name("gateway_client.py"))
 DOORS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
 CATALOGUE = f"""
 [app.roomy]

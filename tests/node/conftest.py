@@ -10,36 +10,36 @@ import msgspec
 import pytest
 import trio
 
-from node.allocations.allowances import Allowances
-from node.allocations.container_spec import Offered
-from node.allocations.device_grants import DeviceGrants
-from node.allocations.grants import Grants
-from node.allocations.host_grants import HostGrants
-from node.allocations.limit_policy import LimitPolicy
-from node.allocations.limiter import Limiter
-from node.allocations.output import OutputStore
-from node.allocations.runner import AllocationRunner
-from node.allocations.services import RunnerServices
-from node.config.host import HostSection
-from node.config.sections import RuntimeSection as RuntimeSettings
-from node.host.accounts import Accounts
-from node.host.cores import CorePool
-from node.host.instances import InstancePool, read_instances
-from node.host.secret_files import SecretFiles
-from node.host.user_ranges import UserRanges
-from node.images.exchange import ImageExchange
-from node.images.names import ImageNames
-from node.images.store import ImageStore
-from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
-from node.network.pools import Range
-from node.runtime.runtime import Runtime
-from node.security.job_secrets import JobSecrets
+from node.base.config.host import HostSection
+from node.base.config.sections import RuntimeSection as RuntimeSettings
+from node.base.host.accounts import Accounts
+from node.base.host.devices.cores import CorePool
+from node.base.host.devices.device_instances import InstancePool, read_instances
+from node.base.host.mounts.secret_files import SecretFiles
+from node.base.host.user_ranges import UserRanges
+from node.base.security.job_secrets import JobSecrets
+from node.containers.allocations.container_spec import Offered
+from node.containers.allocations.resources.allowances import Allowances
+from node.containers.allocations.resources.device_grants import DeviceGrants
+from node.containers.allocations.resources.grants import Grants
+from node.containers.allocations.resources.host_grants import HostGrants
+from node.containers.allocations.resources.limit_policy import LimitPolicy
+from node.containers.allocations.resources.limiter import Limiter
+from node.containers.allocations.runner import AllocationRunner
+from node.containers.allocations.services import RunnerServices
+from node.containers.allocations.task_logs.output import OutputStore
+from node.containers.images.exchange import ImageExchange
+from node.containers.images.names import ImageNames
+from node.containers.images.store import ImageStore
+from node.containers.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
+from node.containers.network.pools import Range
+from node.containers.runtime.runtime import Runtime
 from scheduler.model.condition import Condition
 from scheduler.model.events import ContainerCondition, ContainerEnded, ContainerStarted, Event
 from scheduler.model.task import Allocation, AllocationId
-from tests.host.folders import import_folder
+from tests.node.base.host.folders import import_folder
+from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
 from tests.node.shell import SPEC, Wire
-from tests.runtime.fake_runtime import FakeHost, FakeRuntime
 
 MINE = AllocationId(1001, 0, 1)
 DEVICES = read_instances({"gpu": "nvidia.com/gpu=0 /dev/zero /dev/full"}, {}, find=False)

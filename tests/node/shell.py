@@ -8,16 +8,16 @@ from dataclasses import dataclass, field
 
 import trio
 
-from node.errors import AgentUnreachable
+from node.base.errors import AgentUnreachable
+from node.driver.driver import SchedulerDriver
 from node.ledger.protocol import Content
-from node.machine.driver import SchedulerDriver
 from node.peers.rpc import Peers, PlainBodies
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.model.actions import Action, Change, Send
 from scheduler.model.events import ResourcesMeasured, SubmitJob
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
-from tests.ledger.memory_ledger import MemoryLedger
+from tests.node.ledger.memory_ledger import MemoryLedger
 
 GIB = 1 << 30
 NODE = Resources(4000, 8 * GIB)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from node.base.config.agent import AgentConfig
+from node.base.notation import toml_files
 from node.cli.commands import settings
-from node.cli.options import compose_document, compose_values, compose_yaml, environment
-from node.config.agent import AgentConfig
-from node.notation import toml_files
-from node.volumes import book
+from node.cli.compose import document, values, yaml_reader
+from node.cli.options import environment
+from node.containers.volumes import registry
 from scheduler import text_encoding
 from scheduler.home import retention
 from scheduler.model import job, job_id, messages, service, validate
@@ -32,7 +33,7 @@ NUMBERS = {
     "published ports; further networks": [networking.PORTS_MAX, networking.NETWORKS_MAX],
     "jobs that one waits for": [queueing.DEPENDENCIES_MAX],
     "rules on neighbours, of each kind": [placement.RULES_MAX],
-    "a user's own volumes": [book.OWNERS_MAX],
+    "a user's own volumes": [registry.OWNERS_MAX],
     "an upload of an image": [CONFIG.api.image_bytes_max >> 30],
     "output that is kept, of a stream": [CONFIG.runtime.log_bytes_max >> 20],
     "ended jobs that a home remembers; their tasks": [CONFIG.scheduler.history_jobs_max, retention.ENDED_TASKS_MAX],
@@ -45,14 +46,14 @@ NUMBERS = {
     "size of a settings file": [settings.FILE_BYTES_MAX >> 20],
     "nesting depth of YAML, TOML and JSON": [text_encoding.DEPTH_MAX],
     "length of a number in TOML": [text_encoding.NUMBER_LENGTH_MAX],
-    "values in the Compose files of a deploy": [compose_yaml.VALUES_MAX],
-    "text in the Compose files of a deploy": [compose_yaml.CHARACTERS_MAX],
-    "Compose files in a deploy": [compose_document.FILES_MAX],
-    "services in a deploy": [compose_document.SERVICES_MAX],
-    "length of an `include` or `extends` chain": [compose_document.CHAIN_MAX],
-    "`env_file` entries of a service": [compose_document.FILES_MAX],
+    "values in the Compose files of a deploy": [yaml_reader.VALUES_MAX],
+    "text in the Compose files of a deploy": [yaml_reader.CHARACTERS_MAX],
+    "Compose files in a deploy": [document.FILES_MAX],
+    "services in a deploy": [document.SERVICES_MAX],
+    "length of an `include` or `extends` chain": [document.CHAIN_MAX],
+    "`env_file` entries of a service": [document.FILES_MAX],
     "nesting depth of variables": [text_encoding.DEPTH_MAX],
-    "text that variables insert into one field": [compose_values.INTERPOLATED_MAX],
+    "text that variables insert into one field": [values.INTERPOLATED_MAX],
     "values of an env file after interpolation": [environment.EXPANDED_MAX],
 }
 

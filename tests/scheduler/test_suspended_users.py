@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from scheduler.model.errors import NotPossible
 from scheduler.model.events import SubmitJob, SuspensionsChanged
 from scheduler.model.job import ArrayRange, JobKind, State
-from tests.scheduler.test_schedules import Scheduled
-from tests.scheduler.test_services import Served, running
+from tests.scheduler.schedules.test_schedules import Scheduled
+from tests.scheduler.services.test_services import Served, running
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
 

@@ -205,7 +205,7 @@ def test_reservations_that_are_kept_up_to_date_are_those_that_would_be_made_anew
 
 
 def test_who_loses_a_node_starts_again_at_the_old_place() -> None:
-    """As `test_replay_failing.py` has it: jobs 1 and 2 fill the machine, and n4 fails with job 2."""
+    """As `test_replay_outages.py` has it: jobs 1 and 2 fill the machine, and n4 fails with job 2."""
     work = workload([(0, 500, 2), (10, 500, 2), (20, 500, 2)])
     queue = AgentsQueue(EIGHT[:4], Rules(lambda _job: Details("ana"), outages=(Outage(3, 100.0, 400.0),)))
     schedule = replay_jobs(work, 4, "fofoca", planner=queue)

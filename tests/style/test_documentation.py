@@ -128,7 +128,7 @@ def test_exit_codes_are_documented() -> None:
 
 def test_every_exit_code_and_every_refusal_of_the_api_leads_to_what_to_do() -> None:
     """A new one is a row in docs/messages.md."""
-    from node.api.problems import _KINDS
+    from node.api.framework.problems import _KINDS
     from node.cli import exit_codes
 
     text = (ROOT / "docs" / "messages.md").read_text()

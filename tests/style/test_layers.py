@@ -25,9 +25,13 @@ ORDER = {
         < schedules < .""",
     "cluster": ".",
     "sim": ". < gossip < replay < traces < results < faults < agents < planning",
-    "node": """. < notation < http < client < host < security < config < joining < peers < events < images < network
-        < volumes < ledger < protection < runtime < allocations < machine < sites < door < console < api < notify
-        < agent < lab < slurm < cli""",
+    "node": "base < peers < ledger | containers < driver < gateway < api < agent < lab < slurm < cli",
+    "node/base": ". < terminal < notation < http < client < host < security < config",
+    "node/peers": "joining | events",
+    "node/ledger": "sqlite | etcd < managed_etcd",
+    "node/containers": "network < images < volumes < runtime < allocations",
+    "node/gateway": "sites < proxy",
+    "node/api": "schema < framework < console | storage | tasks < jobs < workloads < cluster",
 }
 # Where the released manual imports names from: thin modules that lead to the new places.
 OLD_PATHS = {"scheduler/backfill.py", "scheduler/model/__init__.py"}
@@ -36,7 +40,7 @@ PURE = ("scheduler", "cluster")
 IMPURE_NAMES = """asyncio fcntl http httpx logging multiprocessing os pathlib psutil secrets select selectors signal
 socket ssl subprocess sys tempfile threading time trio urllib"""
 IMPURE = frozenset(IMPURE_NAMES.split())
-ONLY_USERS = {"httpx": {"node/images/registry/client.py"}}
+ONLY_USERS = {"httpx": {"node/containers/images/registry/client.py"}}
 
 
 def modules(package: str) -> list[Path]:
@@ -60,41 +64,34 @@ def test_imports_point_one_way(package: str) -> None:
     assert not wrong
 
 
-def folder_of(name: str) -> tuple[str, str]:
-    """Package and folder of a module's full name; "." for what is directly below the package."""
-    package, *rest = name.split(".")
-    in_folder = bool(rest) and (ROOT / package / rest[0]).is_dir()
-    return package, rest[0] if in_folder else "."
+def child_of(parent: str, module: str) -> str | None:
+    """Return the subdirectory of `parent` that holds a module, "." if it is directly in `parent`, or None."""
+    path = module.replace(".", "/")
+    if not path.startswith(f"{parent}/"):
+        return None
+    child = path.removeprefix(f"{parent}/").split("/")[0]
+    return child if (ROOT / parent / child / "__init__.py").exists() else "."
 
 
-def ranks(package: str) -> dict[str, tuple[int, int]]:
-    """Where each folder stands, and which of several with one rank it is."""
-    return {
-        folder.strip(): (rank, place)
-        for rank, group in enumerate(ORDER[package].split("<"))
-        for place, folder in enumerate(group.split("|"))
-    }
+def ranks(parent: str) -> dict[str, int]:
+    """Return the layer of each subdirectory. Directories in the same layer may not import each other."""
+    return {child.strip(): rank for rank, layer in enumerate(ORDER[parent].split("<")) for child in layer.split("|")}
 
 
-@pytest.mark.parametrize("package", PACKAGES)
-def test_folders_import_one_way(package: str) -> None:
-    """Says which import goes the wrong way, and where the name could live instead."""
-    order = ranks(package)
+@pytest.mark.parametrize("parent", ORDER)
+def test_directories_import_only_from_lower_layers(parent: str) -> None:
+    order = ranks(parent)
     wrong = []
-    for path in modules(package):
+    for path in modules(parent):
         where = path.relative_to(ROOT).as_posix()
-        if where in OLD_PATHS or where == f"{package}/__init__.py":
+        if where in OLD_PATHS or where == f"{parent}/__init__.py":
             continue
-        own = path.relative_to(ROOT / package).parts[0] if path.parent != ROOT / package else "."
-        assert own in order, f"{where}: give the folder {own} its place in ORDER"
+        importer = child_of(parent, where.removesuffix(".py"))
+        assert importer == "." or importer in order, f"{where}: add the directory {importer} to ORDER"
         for line, name in imports(path):
-            top, folder = folder_of(name)
-            if top != package or folder == own or name == package:
-                continue
-            if order[folder][0] >= order[own][0]:
-                lower = min((own, folder), key=lambda each: order[each][0])
-                wrong.append(f"{where}:{line} imports {name}: {own} may not know {folder}; move the name to {lower}/"
-                             f" or to the left of it")  # fmt: skip
+            imported = child_of(parent, name)
+            if importer in order and imported in order and importer != imported and order[imported] >= order[importer]:
+                wrong.append(f"{where}:{line} imports {name}, but {imported}/ is not below {importer}/")
     assert not wrong, "\n".join(wrong)
 
 
@@ -141,10 +138,11 @@ def test_the_command_lines_frame_starts_light() -> None:
     """Modules that every command loads import nothing heavy at their top."""
     heavy = {"rich", "trio", "httpx", "msgspec", "cryptography", "starlette", "psutil", "asyncio"}
     light = [
-        *(ROOT / "node" / "client").glob("*.py"),
-        ROOT / "node" / "notation" / "quantities.py",
-        ROOT / "node" / "errors.py",
+        *(ROOT / "node" / "base" / "client").glob("*.py"),
+        ROOT / "node" / "base" / "notation" / "quantities.py",
+        ROOT / "node" / "base" / "errors.py",
     ]
+    light += (ROOT / "node" / "slurm" / "commands").glob("*.py")
     light += [*sorted((ROOT / "node" / "cli").rglob("*.py")), ROOT / "node" / "lab" / "state.py"]
     wrong = []
     for path in light:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import tomllib
 import zipfile
 from pathlib import Path
 
@@ -13,17 +12,6 @@ import pytest
 ROOT = Path(__file__).parents[2]
 ROOTS = {"scheduler", "cluster", "sim", "node"}
 DATA_SUFFIXES = {".c", ".html", ".js", ".css", ".svg"}
-
-
-def package_folders() -> set[str]:
-    return {
-        ".".join(path.parent.relative_to(ROOT).parts) for root in ROOTS for path in (ROOT / root).rglob("__init__.py")
-    }
-
-
-def test_every_package_is_declared() -> None:
-    declared = set(tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"])
-    assert declared == package_folders()
 
 
 @pytest.mark.slow

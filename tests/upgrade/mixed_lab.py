@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from node.client.api_client import Agents, parse_address
-from node.errors import AgentUnreachable, ApiProblem
+from node.base.client.api_client import Agents, parse_address
+from node.base.errors import AgentUnreachable, ApiProblem
 from node.lab import state, status
 from node.lab.state import Lab, LabNode
 from tests.end_to_end.command_line import CommandLine, eventually

@@ -63,8 +63,13 @@ def requests() -> Rows:
 
 def documents() -> Rows:
     """The fields of what is sent to nodes, and of what they answer."""
-    yield from struct(first("node.api.job_schema", "node.api.schemas").JobBody, "sent job")
-    documents = {**vars(import_module("node.api.sites")), **vars(import_module("node.api.documents"))}
+    yield from struct(
+        first("node.api.schema.job_schema", "node.api.job_schema", "node.api.schemas").JobBody, "sent job"
+    )
+    documents = {
+        **vars(first("node.api.workloads.sites", "node.api.sites")),
+        **vars(first("node.api.schema.documents", "node.api.documents")),
+    }
     for name, kind in documents.items():
         if inspect.isclass(kind) and issubclass(kind, msgspec.Struct) and name.endswith("Document"):
             yield from struct(kind, f"answered {name}")
@@ -72,7 +77,7 @@ def documents() -> Rows:
 
 def written() -> Rows:
     """The fields of what people write into files, and into the cluster's settings."""
-    catalogue = import_module("node.door.catalogue")
+    catalogue = first("node.gateway.proxy.catalogue", "node.door.catalogue")
     yield from struct(catalogue.App, "written application")
     yield from struct(import_module("sim.traces.mapped").Mapping, "written mapping")
     yield from struct(first("sim.planning.cluster", "sim.cluster").NodeType, "written node")
@@ -118,7 +123,10 @@ def kinds(kind: types.Type) -> Iterator[str]:
 
 def settings() -> Rows:
     """Each setting with values that are sound: its default, its bounds, its choices."""
-    config, declared = first("node.config.agent", "node.config"), first("node.config.section", "node.settings")
+    config, declared = (
+        first("node.base.config.agent", "node.config.agent", "node.config"),
+        first("node.base.config.section", "node.config.section", "node.settings"),
+    )
     for section in config.all_sections():
         for field, _ in declared.fields_of(section):
             told = declared.declaration_of(field)
@@ -134,7 +142,7 @@ def takes(section: Any, table: dict[str, Any]) -> bool:
     """Whether this is a sound section of a file."""
     try:
         section.read(table)
-    except import_module("node.errors").InvalidConfig:
+    except first("node.base.errors", "node.errors").InvalidConfig:
         return False
     return True
 

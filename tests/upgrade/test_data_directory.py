@@ -19,7 +19,7 @@ import pytest
 
 from tests.end_to_end.agents import START_TIMEOUT_S, AgentProcess, Agents
 from tests.end_to_end.command_line import FOFOCA, eventually
-from tests.ledger.etcd_stores import ETCD, RealEtcd
+from tests.node.ledger.etcd_stores import ETCD, RealEtcd
 from tests.upgrade import released
 
 pytestmark = [pytest.mark.slow]

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from node.runtime.factory import lxc_obstacles
+from node.containers.runtime.factory import lxc_obstacles
 from tests.end_to_end.command_line import eventually, remains_of
 from tests.upgrade.mixed_lab import NODES, MixedLab
 from tests.upgrade.released import COMMITS

@@ -18,7 +18,7 @@ from scheduler.model.service import Service, ServiceEntry, ServiceVersion
 from scheduler.model.spec.files import Config
 from scheduler.model.spec.health import ImageHealth
 from scheduler.placement.requirements import requirements
-from tests.scheduler.test_services import WEB
+from tests.scheduler.services.test_services import WEB
 from tests.upgrade import released
 
 READ = """

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from node.errors import ApiProblem
-from tests.end_to_end import door_client
+from node.base.errors import ApiProblem
+from tests.end_to_end import gateway_client
 from tests.end_to_end.command_line import eventually, remains_of
 from tests.upgrade.mixed_lab import NODES, MixedLab
 from tests.upgrade.released import COMMITS, reservation
@@ -68,7 +68,7 @@ def visit(lab: MixedLab) -> Counter[str]:
     """What the site answers at all doors."""
     if not lab.in_containers:
         return Counter()
-    words = ["lab", "exec", "n1", "--", sys.executable, door_client.__file__, "many", 6, SITE, *DOORS]
+    words = ["lab", "exec", "n1", "--", sys.executable, gateway_client.__file__, "many", 6, SITE, *DOORS]
     return Counter(lab.fofoca.ok(*words).json)
 
 

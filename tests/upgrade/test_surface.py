@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from node.config.agent import all_sections
+from node.base.config.agent import all_sections
 from scheduler.home.retention import LATER
 from tests.upgrade import released
 from tests.upgrade.surface import takes

@@ -11,13 +11,13 @@ from urllib.parse import quote
 
 import click
 
+from node.base.client.api_client import Agents, Answer
+from node.base.errors import ApiProblem
+from node.base.notation.quantities import parse_duration
 from node.cli import connect, output
 from node.cli.commands.users import describe_workloads
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import KEY, TOKEN
-from node.client.api_client import Agents, Answer
-from node.errors import ApiProblem
-from node.notation.quantities import parse_duration
 
 USUAL_KEY_FILE = Path("/etc/fofoca/cluster.key")
 KEY_TABLE = output.table(NODE="name", SEALS="seals", OPENS_TOO=lambda node: " ".join(node["ids"][1:]), NOTE="why")
@@ -37,7 +37,7 @@ def keys() -> None:
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
 def keys_create(path: Path) -> None:
     """Make a new key file, readable by its owner alone. Copy it to every node, and to nobody else."""
-    from node.security.keys import create_key
+    from node.base.security.keys import create_key
 
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -56,7 +56,7 @@ def keys_add(path: Path | None, new: bool) -> None:
     """Have every live node open what is sealed under one more key: a new one, or a key file's first; print its id."""
     import base64
 
-    from node.security.keys import read_keys
+    from node.base.security.keys import read_keys
 
     if new == (path is not None):
         raise CommandError("give one of FILE and --new")
@@ -158,7 +158,7 @@ def token_revoke(ids: tuple[str, ...]) -> None:
 
 def _revoke(text: str, agents: Agents) -> Answer:
     """Revoke a token by its id, or by itself. A token is never put into a request's path, only its id."""
-    from node.security.tokens import PREFIX, id_of
+    from node.base.security.tokens import PREFIX, id_of
 
     if not text.startswith(PREFIX):
         return agents.delete(f"/v1/tokens/{quote(text, safe='')}")
@@ -185,8 +185,8 @@ def token_create(name: str | None, user: str | None, role: str, lifetime: str, p
 
     Its id, by which it can be revoked, is told on stderr.
     """
-    from node.security.keys import read_keys
-    from node.security.tokens import Tokens, id_of
+    from node.base.security.keys import read_keys
+    from node.base.security.tokens import Tokens, id_of
 
     if (name is None) == (user is None):
         raise click.UsageError("say once whom the token is for, as NAME or --user NAME", click.get_current_context())

@@ -8,10 +8,10 @@ from urllib.parse import quote
 
 import click
 
+from node.base.client.api_client import Agents
+from node.base.errors import ApiProblem
+from node.base.plain_text import printable
 from node.cli import connect, output
-from node.client.api_client import Agents
-from node.errors import ApiProblem
-from node.plain_text import printable
 
 WORTH = 0.1
 """Changes of less than a tenth of what is asked for are not worth it."""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from node.cli.own_config import USUAL
+from node.cli.local_config import USUAL
 from node.cli.run_agent import run_agent
 
 
@@ -25,12 +25,12 @@ def agent(path: Path, check: bool, first_start: Path | None) -> None:
     if not check:
         run_agent(path, first_start)
         return
-    from node.config import agent as config
+    from node.base.config import agent as config
 
     settings = config.load(path)
     settings.cluster_keys()
     if settings.api.tls_cert:
-        from node.api.tls import server_context
+        from node.api.framework.tls import server_context
 
         server_context(settings.api.tls_cert, settings.api.tls_key or "")
     print(f"{path} is sound: node {settings.node_name} of cluster {settings.cluster.name}")

@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
+from node.base.plain_text import printable
 from node.cli import connect, output
 from node.cli.exit_codes import CommandError
-from node.plain_text import printable
 
 APPLICATIONS = output.table(
     APPLICATION="name", OPTIONS=lambda each: _options(each["options"]), IMAGE="image", ABOUT="about"
@@ -52,8 +52,8 @@ def _print_application(application: dict[str, Any]) -> None:
 @click.argument("file", type=click.Path(dir_okay=False))
 def check(file: str) -> None:
     """Check a catalogue before a node is given it; asks no node."""
-    from node.door.catalogue import read_catalogue
-    from node.door.site_builder import find_faults
+    from node.gateway.proxy.catalogue import read_catalogue
+    from node.gateway.proxy.site_builder import find_faults
 
     catalogue = read_catalogue(file)
     if faults := find_faults(catalogue):

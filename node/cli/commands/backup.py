@@ -11,13 +11,13 @@ import click
 
 from node.cli import connect, output
 from node.cli.exit_codes import TASK_FAILED, CommandError
-from node.cli.own_config import config_option, own_config
+from node.cli.local_config import config_option, own_config
 from node.cli.progress import counted
 from scheduler.core.clock import format_time
-from scheduler.model.wording import first_of
+from scheduler.model.formatting import first_of
 
 if TYPE_CHECKING:
-    from node.config.agent import AgentConfig
+    from node.base.config.agent import AgentConfig
     from node.ledger.home_record import Place
     from node.ledger.replacement import Repair
 
@@ -111,7 +111,7 @@ def repair(accept_loss: bool, config: Path | None) -> None:
 def _place(settings: AgentConfig) -> Place:
     """Return where this host's record belongs."""
     from node.ledger.factory import ConfiguredPlace
-    from node.protection.own_part import OwnPart
+    from node.ledger.managed_etcd.local_member import OwnPart
 
     own = OwnPart(settings, settings.data_dir)
     return ConfiguredPlace(settings.ledger) if own.has_own_etcd else own.place

@@ -12,13 +12,13 @@ import click
 from node.cli import output
 from node.cli.commands.backup import backup, repair, restore
 from node.cli.exit_codes import TASK_FAILED, CommandError
-from node.cli.own_config import config_option, own_config, usual
+from node.cli.local_config import config_option, own_config, usual
 
 if TYPE_CHECKING:
-    from node.config.agent import AgentConfig
-    from node.config.ledger import LedgerSection
-    from node.host.checks import Finding
-    from node.host.host_view import HostView
+    from node.base.config.agent import AgentConfig
+    from node.base.config.ledger import LedgerSection
+    from node.base.host.preflight.checks import Finding
+    from node.base.host.preflight.host_view import HostView
 
 
 @click.group()
@@ -42,9 +42,9 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     An error keeps containers from running here, a warning bites sooner or later, a note is worth knowing. The exit code
     is 1 if there is an error.
     """
-    from node.host import checks, sysctls
-    from node.host.firewall import check_firewall
-    from node.host.host_view import HostView
+    from node.base.host.preflight import checks, sysctls
+    from node.base.host.preflight.firewall import check_firewall
+    from node.base.host.preflight.host_view import HostView
 
     settings = own_config(config) if config or usual() else None
     host = HostView() if settings is None else view(settings)
@@ -70,8 +70,8 @@ def shutdown(config: Path | None, for_good: bool) -> None:
     import trio
 
     from node.agent.data_directory import DataDirectory
+    from node.containers.runtime import shutdown as runtime
     from node.ledger.factory import in_use
-    from node.runtime import shutdown as runtime
 
     settings = own_config(config)
     if for_good and in_use(settings.data_dir):
@@ -89,8 +89,8 @@ def shutdown(config: Path | None, for_good: bool) -> None:
 
 def check_containers(host: HostView) -> list[Finding]:
     """Look at what containers need, and try one if nothing is missing."""
-    from node.host import checks
-    from node.runtime.trial import try_container
+    from node.base.host.preflight import checks
+    from node.containers.runtime.smoke_test import try_container
 
     findings = list(checks.check_host(host))
     return findings if checks.worst(findings) is checks.Severity.ERROR else [*findings, try_container(host)]
@@ -98,7 +98,7 @@ def check_containers(host: HostView) -> list[Finding]:
 
 def view(settings: AgentConfig) -> HostView:
     """Return this host as its agent's configuration sees it."""
-    from node.host.host_view import HostView
+    from node.base.host.preflight.host_view import HostView
 
     runtime = settings.runtime
     network, link = _others(settings.node.address or settings.gossip.host)
@@ -116,8 +116,8 @@ def _others(address: str) -> tuple[str, str]:
     """Return the network of this node's address, where others are, and the link to it; "" where there is none."""
     from ipaddress import ip_address
 
-    from node.network.bridges import NetworkError
-    from node.network.host_networks import host_routes
+    from node.containers.network.bridges import NetworkError
+    from node.containers.network.host_networks import host_routes
 
     try:
         own, routes = ip_address(address), host_routes()
@@ -133,7 +133,8 @@ def _etcd(settings: LedgerSection) -> Sequence[Finding]:
         return []
     import trio
 
-    from node.ledger import etcd_check, factory
+    from node.ledger import factory
+    from node.ledger.etcd import check as etcd_check
 
     async def look() -> list[Finding]:
         findings: list[Finding] = []
@@ -150,8 +151,8 @@ def _etcd(settings: LedgerSection) -> Sequence[Finding]:
 
 def warn_of_firewall(settings: AgentConfig) -> None:
     """Say what this host's firewall keeps from containers and other nodes."""
-    from node.host.checks import Severity
-    from node.host.firewall import check_firewall
+    from node.base.host.preflight.checks import Severity
+    from node.base.host.preflight.firewall import check_firewall
 
     for each in check_firewall(view(settings)):
         if each.severity is not Severity.OK:
@@ -159,7 +160,7 @@ def warn_of_firewall(settings: AgentConfig) -> None:
 
 
 def _print(findings: Sequence[Finding], everything: bool) -> None:
-    from node.host.checks import Severity
+    from node.base.host.preflight.checks import Severity
 
     order = (Severity.ERROR, Severity.WARNING, Severity.NOTE, Severity.OK)
     for severity in order if everything else order[:-1]:

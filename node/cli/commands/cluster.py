@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.client.high_availability import order
+from node.base.errors import AgentUnreachable, ClientError
+from node.base.notation.quantities import parse_duration
 from node.cli import connect, output
+from node.cli.bulk import for_each
 from node.cli.commands import protection
-from node.cli.each import for_each
 from node.cli.exit_codes import AWAY, BAD_INPUT, TASK_FAILED, CommandError
+from node.cli.local_config import USUAL, own_config
 from node.cli.names import NODE
-from node.cli.own_config import USUAL, own_config
-from node.client.cluster_protection import order
-from node.errors import AgentUnreachable, ClientError
-from node.notation.quantities import parse_duration
 
 SERVES_S_MAX = 60.0
 LOOK_INTERVAL_S = 0.5
@@ -25,9 +25,9 @@ LOOKS = 2
 """How often in a row the agent has to answer, because it may still be about to change its number."""
 
 if TYPE_CHECKING:
-    from node.client.api_client import AgentAddress
-    from node.config.agent import AgentConfig
-    from node.joining.invitation import Invitation, Newcomer, Welcome
+    from node.base.client.api_client import AgentAddress
+    from node.base.config.agent import AgentConfig
+    from node.peers.joining.invitation import Invitation, Newcomer, Welcome
 
 
 @click.group(short_help="Make a cluster, have hosts join it, and see what it can lose.", invoke_without_command=True)
@@ -75,10 +75,10 @@ def create(
     import base64
     import secrets
 
-    from node.config.agent import AgentConfig
-    from node.joining import host_setup
-    from node.joining.invitation import Welcome
-    from node.joining.invitations import free_pool
+    from node.base.config.agent import AgentConfig
+    from node.peers.joining import host_setup
+    from node.peers.joining.invitation import Welcome
+    from node.peers.joining.invitations import free_pool
 
     former = host_setup.former_config(path)
     _check_host(former, force)
@@ -143,9 +143,9 @@ def join(
     node has, write the configuration, and have systemd run the agent. ADDRESS is the node that made the invitation."""
     import msgspec
 
-    from node.client.api_client import parse_address
-    from node.joining import host_setup
-    from node.joining.invitation import Invitation, Newcomer
+    from node.base.client.api_client import parse_address
+    from node.peers.joining import host_setup
+    from node.peers.joining.invitation import Invitation, Newcomer
 
     invitation = Invitation.parse(token)
     former = host_setup.former_config(path)
@@ -169,9 +169,9 @@ def join(
 
 
 def _check_host(former: AgentConfig, force: bool) -> None:
+    from node.base.host.preflight import checks
+    from node.base.host.preflight.host_view import HostView
     from node.cli.commands.check import check_containers
-    from node.host import checks
-    from node.host.host_view import HostView
 
     host = HostView(data_directory=str(former.data_dir))
     errors = [each for each in check_containers(host) if each.severity is checks.Severity.ERROR]
@@ -184,7 +184,7 @@ def _check_host(former: AgentConfig, force: bool) -> None:
 def _start(path: Path, former: AgentConfig, as_json: bool, *, joins: bool) -> bool:
     """Start the agent if a service manager can; return whether it runs and is one of the cluster."""
     from node.cli.commands.check import warn_of_firewall
-    from node.joining import host_setup
+    from node.peers.joining import host_setup
 
     warn_of_firewall(own_config(path))
 
@@ -215,8 +215,8 @@ def _wait_until_it_serves(nodes_min: int) -> None:
 
 def _make_image(as_json: bool) -> None:
     """Make a first image from the host's busybox. Without one, images come from registries."""
+    from node.base.host.errors import HostError
     from node.cli.commands.image import import_busybox
-    from node.host.errors import HostError
 
     with suppress(HostError):
         import_busybox(connect.agents())
@@ -234,8 +234,8 @@ def _print_invitation(answer: Any) -> None:
 
 
 def _ask(place: AgentAddress, invitation: Invitation, newcomer: Newcomer) -> Welcome:
-    from node.client.api_client import Agents
-    from node.joining.invitation import PATH, Welcome
+    from node.base.client.api_client import Agents
+    from node.peers.joining.invitation import PATH, Welcome
 
     agents = Agents([place], None, connect.ca_file() if place.tls else None)
     try:

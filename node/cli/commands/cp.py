@@ -13,14 +13,14 @@ from typing import Any, cast
 
 import click
 
+from node.base.client.api_client import Agents
+from node.base.errors import ClientError
+from node.base.plain_text import printable
 from node.cli import connect
 from node.cli.arguments import find_task
 from node.cli.exec_session import ExecSession
 from node.cli.exit_codes import TASK_FAILED, CommandError
-from node.client.api_client import Agents
-from node.errors import ClientError
-from node.plain_text import printable
-from scheduler.model.wording import first_of
+from scheduler.model.formatting import first_of
 
 BLOCK_BYTES = 64 * 1024
 

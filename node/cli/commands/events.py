@@ -11,13 +11,13 @@ from typing import Any
 
 import click
 
+from node.base.client.api_client import Agents, lines_of
+from node.base.errors import AgentUnreachable
+from node.base.notation.task_ranges import parse_job
+from node.base.notation.timestamps import parse_since
+from node.base.plain_text import printable
 from node.cli import connect
 from node.cli.names import ABOUT
-from node.client.api_client import Agents, lines_of
-from node.errors import AgentUnreachable
-from node.notation.moments import parse_since
-from node.notation.task_ranges import parse_job
-from node.plain_text import printable
 
 Query = dict[str, Any]
 

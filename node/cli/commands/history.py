@@ -10,11 +10,11 @@ from urllib.parse import quote
 
 import click
 
+from node.base.client.api_client import Agents
+from node.base.errors import ApiProblem, ClientError
 from node.cli import connect
 from node.cli.exit_codes import CommandError
 from node.cli.sim.progress import check_writable, open_result
-from node.client.api_client import Agents
-from node.errors import ApiProblem, ClientError
 
 if TYPE_CHECKING:
     from scheduler.home.history import EndedTask

@@ -11,14 +11,14 @@ from urllib.parse import quote
 
 import click
 
+from node.base.client.api_client import Agents, lines_of
+from node.base.notation.quantities import parse_duration
+from node.base.plain_text import printable
 from node.cli import connect
 from node.cli import output as show
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import IMAGE
 from node.cli.progress import counted
-from node.client.api_client import Agents, lines_of
-from node.notation.quantities import parse_duration
-from node.plain_text import printable
 
 IMPORT_TIMEOUT_S = 600.0  # unpacking and syncing a large image takes the node a while
 DONE_PERCENT = 100
@@ -44,7 +44,7 @@ def import_image(name: str, path: Path) -> Any:
     directory and stop signal are taken over: they hold for jobs that say nothing else. Prints the
     image's name, digest and size.
     """
-    from node.images import upload
+    from node.containers.images import upload
 
     chunks = upload.read(path)
     target = f"/v1/images/{quote(name, safe=':')}"
@@ -63,8 +63,8 @@ def import_busybox(agents: Agents) -> dict[str, Any]:
     """Import the host's static busybox as an image. Raises HostError if there is none."""
     from tempfile import TemporaryDirectory
 
-    from node.images import upload
-    from node.images.busybox import build_busybox_rootfs
+    from node.containers.images import upload
+    from node.containers.images.busybox import build_busybox_rootfs
 
     with TemporaryDirectory(prefix="fofoca-busybox.") as folder:
         root = Path(folder) / "root"

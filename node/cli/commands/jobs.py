@@ -10,17 +10,17 @@ from urllib.parse import quote
 
 import click
 
+from node.agent.notify.advice import advice, use_of
+from node.base.errors import ApiProblem
+from node.base.plain_text import printable
 from node.cli import connect, output
 from node.cli.arguments import JOB_TASKS, JobTasks
-from node.cli.each import for_each
+from node.cli.bulk import for_each
 from node.cli.job_list import print_jobs
 from node.cli.task_pages import whole_job
-from node.errors import ApiProblem
-from node.notify.advice import advice, use_of
-from node.plain_text import printable
 
 if TYPE_CHECKING:
-    from node.client.api_client import Agents
+    from node.base.client.api_client import Agents
 
 UNKNOWN = 404
 TASKS_SHOWN_MAX = 1000

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.errors import InvalidConfig
+from node.base.host.public_programs import PROGRAMS_FOLDER, is_public
+from node.base.notation.quantities import parse_cpu, parse_size
+from node.base.terminal.streams import unfiltered
 from node.cli import connect, output
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import NODE
 from node.cli.progress import progress_line
-from node.cli.streams import unfiltered
-from node.errors import InvalidConfig
-from node.host.public_programs import PROGRAMS_FOLDER, is_public
-from node.notation.quantities import parse_cpu, parse_size
 
 if TYPE_CHECKING:
     from node.lab.state import Lab, LabNode
@@ -72,7 +72,7 @@ def up(
     nodes: int, cpu: str, memory: str, runtime: str, overcommit: float | None, catalogue: str | None, protected: bool
 ) -> None:
     """Start a lab, and return when all nodes see each other."""
-    from node.door.catalogue import read_catalogue
+    from node.gateway.proxy.catalogue import read_catalogue
     from node.lab import control
     from node.lab.configuration import NodeShape
     from node.lab.hosts import Plan

@@ -13,6 +13,10 @@ from urllib.parse import quote
 import click
 from click.shell_completion import CompletionItem
 
+from node.base.client.api_client import Agents
+from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
+from node.base.notation.timestamps import parse_since
+from node.base.plain_text import printable
 from node.cli import connect
 from node.cli.arguments import JOB_TASKS, JobTasks
 from node.cli.commands.wait import may_pass
@@ -21,10 +25,6 @@ from node.cli.names import TASK_OR_SERVICE
 from node.cli.task_output import Stream, follow_patiently
 from node.cli.task_pages import whole_job
 from node.cli.timed_output import Printer, TimedStream, follow, print_present
-from node.client.api_client import Agents
-from node.errors import AgentUnreachable, ApiProblem, InvalidValue
-from node.notation.moments import parse_since
-from node.plain_text import printable
 from scheduler.model.ranges import size
 
 EXPLAINED_MAX = 3

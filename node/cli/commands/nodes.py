@@ -12,13 +12,13 @@ from urllib.parse import quote
 
 import click
 
+from node.base.client.api_client import Agents
+from node.base.errors import ApiProblem, ClientError
+from node.base.terminal.streams import verbatim
 from node.cli import connect, output
 from node.cli.commands.protection import more_to_lose
 from node.cli.job_list import ASKS, asks
 from node.cli.names import NODE
-from node.cli.streams import verbatim
-from node.client.api_client import Agents
-from node.errors import ApiProblem, ClientError
 from scheduler.core.clock import format_time
 from scheduler.placement.requirements import PLAIN_PROCESSES, RUNTIME, STAND_IN, VERSION, given_labels
 

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.client.high_availability import order
+from node.base.errors import ClientError, NotNow
 from node.cli import connect, output
 from node.cli.names import NODE
-from node.client.cluster_protection import order
-from node.errors import ClientError, NotNow
 
 if TYPE_CHECKING:
-    from node.client.api_client import Agents
+    from node.base.client.api_client import Agents
 
 HOSTS_MIN = 3
 ATTEMPTS, ATTEMPTS_APART_S = 3, 2.0
@@ -63,9 +63,9 @@ def recover(yes: bool, config: Path | None) -> Any:
 def _recover_here(path: Path, yes: bool) -> Any:
     import trio
 
-    from node.config import agent
-    from node.config.node_address import with_node_address
-    from node.protection.own_part import OwnPart
+    from node.base.config import agent
+    from node.base.config.node_address import with_node_address
+    from node.ledger.managed_etcd.local_member import OwnPart
 
     config = with_node_address(agent.load(path))
     own = OwnPart(config, config.data_dir)

@@ -11,12 +11,12 @@ from typing import Any
 
 import click
 
+from node.base.client.api_client import Agents
+from node.base.plain_text import without_controls
+from node.base.terminal.streams import unfiltered
 from node.cli import connect, output
 from node.cli.commands.nodes import print_nodes
 from node.cli.job_list import ASKS, asks
-from node.cli.streams import unfiltered
-from node.client.api_client import Agents
-from node.plain_text import without_controls
 
 LOOK_INTERVAL_S = 1.0
 SHOWN_IN_TOP = 15

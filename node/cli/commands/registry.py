@@ -11,7 +11,7 @@ import click
 
 from node.cli import connect, output
 from node.cli.exit_codes import CommandError
-from node.images.reference import HUB, registry_host
+from node.containers.images.reference import HUB, registry_host
 
 
 @click.group()

@@ -13,6 +13,10 @@ from typing import Any, NoReturn
 
 import click
 
+from node.base.client.api_client import Agents
+from node.base.errors import AgentUnreachable, ApiProblem
+from node.base.notation.job_syntax import job_name
+from node.base.plain_text import printable
 from node.cli import connect, job_body
 from node.cli.commands.wait import RETRY_S, ending, may_pass, wait_for
 from node.cli.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED, TASK_FAILED
@@ -20,10 +24,6 @@ from node.cli.options import job
 from node.cli.output import print_warnings
 from node.cli.task_output import Stream, follow_all
 from node.cli.task_pages import whole_job, with_all_tasks
-from node.client.api_client import Agents
-from node.errors import AgentUnreachable, ApiProblem
-from node.notation.job_syntax import job_name
-from node.plain_text import printable
 
 WAITS_SAID_AFTER_S = 1.0
 PROGRESS_S = 3.0

@@ -8,11 +8,11 @@ from urllib.parse import quote
 
 import click
 
+from node.base.notation.timezone import own_timezone
+from node.base.plain_text import printable
 from node.cli import connect, job_body, output
-from node.cli.each import for_each
+from node.cli.bulk import for_each
 from node.cli.names import SCHEDULE
-from node.notation.timezone import own_timezone
-from node.plain_text import printable
 
 name_argument = click.argument("name", type=SCHEDULE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")

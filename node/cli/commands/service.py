@@ -12,19 +12,19 @@ from urllib.parse import quote
 
 import click
 
+from node.base.client.api_client import Agents
+from node.base.errors import AgentUnreachable, ApiProblem
+from node.base.plain_text import printable
 from node.cli import connect, job_body, output
+from node.cli.bulk import for_each
 from node.cli.commands import compose_volumes
 from node.cli.commands.wait import RETRY_S, ending, may_pass, wait_for
-from node.cli.each import for_each
+from node.cli.compose.values import COMPLETED, HEALTHY, SeveralServices
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import SERVICE
 from node.cli.options import job
-from node.cli.options.compose_values import COMPLETED, HEALTHY, SeveralServices
 from node.cli.options.project import checked_project
 from node.cli.options.service_file import read_service_file
-from node.client.api_client import Agents
-from node.errors import AgentUnreachable, ApiProblem
-from node.plain_text import printable
 from scheduler.services.projects import LABEL, PROJECT_LENGTH_MAX, shortened
 
 POLL_S = 10.0

@@ -11,13 +11,13 @@ from urllib.parse import quote
 
 import click
 
+from node.base.client.api_client import Agents
+from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
+from node.base.notation.timestamps import read_moment
+from node.base.notation.toml_files import read_stream
 from node.cli import connect, output
 from node.cli.exit_codes import CommandError
 from node.cli.names import SETTING
-from node.client.api_client import Agents
-from node.notation.moments import read_moment
-from node.notation.quantities import parse_cpu, parse_duration, parse_size
-from node.notation.toml_files import read_stream
 from scheduler.core.clock import format_time
 from scheduler.text_encoding import BadText, parse_json
 

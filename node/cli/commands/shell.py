@@ -8,7 +8,7 @@ import click
 @click.command()
 def version() -> None:
     """Print the version."""
-    from node import version as versions
+    from node.base import version as versions
 
     print(f"fofoca {versions.version()}")
 

@@ -8,13 +8,13 @@ from urllib.parse import quote
 
 import click
 
+from node.base.plain_text import printable
 from node.cli import connect, output
 from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import SITE
-from node.plain_text import printable
 
 if TYPE_CHECKING:
-    from node.client.api_client import Agents
+    from node.base.client.api_client import Agents
 
 KEY = "KEY"
 RESTART_S, LOOK_S = 180.0, 0.5

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import click
 
+from node.base.host import public_programs
+from node.base.host.slurm_commands import SLURM_COMMANDS
 from node.cli.exit_codes import CommandError
-from node.host import public_programs
-from node.host.slurm_commands import SLURM_COMMANDS
 
 PROGRAM = "fofoca-slurm"
 MODULES = ".fofoca-slurm"

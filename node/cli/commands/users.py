@@ -10,9 +10,9 @@ from urllib.parse import quote
 
 import click
 
+from node.base.plain_text import printable
 from node.cli import connect, output
 from node.cli.exit_codes import TASK_FAILED, CommandError
-from node.plain_text import printable
 
 
 @click.group()

@@ -16,12 +16,12 @@ from urllib.parse import quote
 
 import click
 
+from node.base.errors import ApiProblem, ClientError
 from node.cli import connect, output
 from node.cli.commands.cp import cp, put
 from node.cli.exec_session import ExecSession
 from node.cli.exit_codes import CommandError
 from node.cli.interactive import wait_until_it_runs
-from node.errors import ApiProblem, ClientError
 
 PLACE = "/volume"
 RELEASE_TIMEOUT_S, RELEASE_POLL_S = 30.0, 0.2

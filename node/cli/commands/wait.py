@@ -8,13 +8,13 @@ from typing import Any
 
 import click
 
+from node.base.client.api_client import Agents
+from node.base.errors import AgentUnreachable, ApiProblem
+from node.base.notation.quantities import parse_duration
+from node.base.plain_text import printable
 from node.cli import connect, output
 from node.cli.arguments import JOB_ID
 from node.cli.exit_codes import TASK_FAILED, TIMED_OUT, CommandError
-from node.client.api_client import Agents
-from node.errors import AgentUnreachable, ApiProblem
-from node.notation.quantities import parse_duration
-from node.plain_text import printable
 
 FINAL_STATES = frozenset({"succeeded", "failed", "cancelled", "lost"})
 ASK_S = 30.0  # how long one request may wait at the node

@@ -12,8 +12,8 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
 
+from node.base.notation.toml_files import read_text
 from node.cli.exit_codes import CommandError
-from node.notation.toml_files import read_text
 from scheduler.text_encoding import BadText
 
 EXPANDED_MAX = 1 << 20

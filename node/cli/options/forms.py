@@ -16,12 +16,12 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from node.base.config.limit_syntax import parse_bounds, parse_rates
+from node.base.errors import InvalidValue
+from node.base.notation.job_syntax import counts, parse_dependencies, parse_occasions, parse_warning, read_signal
+from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
+from node.base.notation.timestamps import read_moment
 from node.cli.exit_codes import CommandError
-from node.config.limit_syntax import parse_bounds, parse_rates
-from node.errors import InvalidValue
-from node.notation.job_syntax import counts, parse_dependencies, parse_occasions, parse_warning, read_signal
-from node.notation.moments import read_moment
-from node.notation.quantities import parse_cpu, parse_duration, parse_size
 
 Reader = Callable[[Any, str], Any]
 SELF = "self"

@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 from typing import Any
 
+from node.base.host.login_environment import login_environment
 from node.cli.exit_codes import CommandError
 from node.cli.umask import own_umask
-from node.host.login_environment import login_environment
 from node.slurm.directives import check_script, is_script, script_components
 from node.slurm.host_files import with_hosts_of_files
 from node.slurm.option_parser import OptionError, refuse

@@ -1,5 +1,5 @@
 """A service written down in a file, as defaults for the command line: a TOML file has the options of `fofoca service
-deploy` by their own names; a Compose file says them in its own words (compose.py).
+deploy` by their own names; a Compose file says them in its own words (service.py).
 
 name = "web"
 image = "busybox"
@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 
 import click
 
+from node.base.config.section import unknown_key
+from node.base.notation.toml_files import read_toml
 from node.cli.exit_codes import CommandError
 from node.cli.options.project import checked_project
-from node.config.section import unknown_key
-from node.notation.toml_files import read_toml
 from scheduler.text_encoding import BadText
 
 OWN = ("name", "project", "command")
@@ -68,7 +68,7 @@ def read_service_file(
 
 def _read(paths: Sequence[str], name: str, project: str, copies_folders: bool) -> tuple[str, dict[str, Any], str, str]:
     if all(each.lower().endswith(COMPOSE) for each in paths):
-        from node.cli.options.compose import read_compose  # few have such a file, and what reads it is slow to come
+        from node.cli.compose.service import read_compose  # few have such a file, and what reads it is slow to come
 
         return read_compose(paths, name, project, copies_folders=copies_folders)
     if len(paths) > 1:

@@ -115,7 +115,7 @@ def parse_ratios(text: str) -> list[Ratios]:
     """Read `1,1.5,2:1.2,auto`: CPU and memory alike, or CPU:MEMORY. A rule is for CPU, unless memory has its own."""
     from sim.errors import BadValue
     from sim.replay.overcommit import Ratios, check_ratios
-    from sim.replay.promises import EXPECTED, parse_amount
+    from sim.replay.overcommit_rules import EXPECTED, parse_amount
 
     parsed = []
     for part in text.split(","):

@@ -16,8 +16,8 @@ import click
 
 from node.cli import exit_codes as failures
 from node.cli.exit_codes import CommandError
+from node.cli.sim.agents_policy import on_cluster, read_settings, through_own_queue
 from node.cli.sim.inputs import document, filter_option, notes, strict_option, tell
-from node.cli.sim.own_queue import on_cluster, read_settings, through_own_queue
 from node.cli.sim.progress import check_writable, open_result, watching
 from scheduler.model.job_id import NODE_NUMBER_MAX
 

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.errors import InvalidValue
 from node.cli import exit_codes as failures
 from node.cli.exit_codes import CommandError
+from node.cli.sim.agents_policy import leave_out_refused, to_settings
 from node.cli.sim.inputs import document, notes, strict_option, tell
-from node.cli.sim.own_queue import leave_out_refused, to_settings
 from node.cli.sim.progress import check_writable, counting, open_result, watching
-from node.errors import InvalidValue
 
 if TYPE_CHECKING:
     from node.slurm.slurm_conf import SlurmSite

@@ -10,8 +10,15 @@ import click
 from node.cli import exit_codes, output
 from node.cli.exit_codes import CommandError
 from node.cli.progress import progress_line
+from node.cli.sim.agents_policy import (
+    Settings,
+    leave_out_refused,
+    read_settings,
+    settings_option,
+    usable,
+    without_nodes,
+)
 from node.cli.sim.inputs import document, filter_option, strict_option, tell
-from node.cli.sim.own_queue import Settings, leave_out_refused, read_settings, settings_option, usable, without_nodes
 
 if TYPE_CHECKING:
     from sim.planning.cluster import NodeType

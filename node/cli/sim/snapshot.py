@@ -9,7 +9,7 @@ import click
 
 from node.cli import connect
 from node.cli.exit_codes import CommandError
-from node.cli.sim import cluster_copy
+from node.cli.sim import snapshot_client
 
 
 @click.command(short_help="Write a copy of the live cluster and its jobs.")
@@ -23,14 +23,14 @@ def snapshot(output: str | None) -> None:
     With FILE.toml it has the nodes that are alive alone, as a cluster file that people can edit.
     """
     from sim.planning.cluster import format_snapshot
-    from sim.planning.live_copy import encode_live
+    from sim.planning.live_snapshot import encode_live
 
     left_out: list[str] = []
     try:
         if output is not None and output.endswith(".toml"):
             text, left_out = format_snapshot(connect.agents().get("/v1/nodes").json())
         else:
-            copy = cluster_copy.copy_cluster()
+            copy = snapshot_client.copy_cluster()
             text = encode_live(copy).decode()
         if output is None:
             print(text, end="")

@@ -10,9 +10,9 @@ import click
 
 from node.cli import exit_codes, output
 from node.cli.exit_codes import CommandError
+from node.cli.sim.agents_policy import leave_out_refused, read_settings, settings_option, usable
 from node.cli.sim.inputs import filter_option, fingerprint, strict_option, tell
 from node.cli.sim.overcommit import parse_ratios, read_usage
-from node.cli.sim.own_queue import leave_out_refused, read_settings, settings_option, usable
 from node.cli.sim.progress import check_writable, counting
 
 if TYPE_CHECKING:

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.errors import InvalidValue
+from node.base.notation.quantities import parse_duration
 from node.cli import connect, output
 from node.cli.exit_codes import INTERRUPTED, CommandError
-from node.cli.sim import cluster_copy
+from node.cli.sim import snapshot_client
 from node.cli.sim.inputs import tell
 from node.cli.sim.progress import watching
-from node.errors import InvalidValue
-from node.notation.quantities import parse_duration
 
 if TYPE_CHECKING:
     from scheduler.model.job import JobSpec
     from sim.planning.cluster import NodeType
-    from sim.planning.live_copy import Live
+    from sim.planning.live_snapshot import Live
     from sim.planning.what_if import Addition, Comparison, Future, Load, Wait
 
 _ADD = re.compile(r"([1-9][0-9]{0,5})x([A-Za-z0-9][A-Za-z0-9._-]{0,62})")
@@ -60,12 +60,12 @@ def what_if(
     fofoca sim snapshot -o live.json; fofoca sim what-if --snapshot live.json --ratio memory=2
     """
     from sim.planning import what_if as machine
-    from sim.planning.live_copy import read_live
+    from sim.planning.live_snapshot import read_live
 
     if types and not added:
         raise CommandError("--node-type: is what --add may name; there is no --add")
     named = {each.name: each for each in map(_node_type, types)}
-    copy = read_live(file) if file else cluster_copy.copy_cluster()
+    copy = read_live(file) if file else snapshot_client.copy_cluster()
     by_resource = _ratios(ratios)
     changes = machine.Changes(
         drain={
@@ -147,8 +147,8 @@ def _node_type(text: str) -> NodeType:
 
 
 def _jobs(path: str) -> list[JobSpec]:
-    from node.api.job_schema import read_submission
-    from node.notation.toml_files import read_text
+    from node.api.schema.job_schema import read_submission
+    from node.base.notation.toml_files import read_text
     from scheduler.text_encoding import BadText, check_json_depth
 
     try:

@@ -1,1 +1,1 @@
-"""Slurm's commands, one module each, imported when it is called (`fofoca slurm install DIR` makes their links)."""
+"""The released import path of the Slurm commands, which are in `node.slurm.commands`."""

@@ -1,6 +1,6 @@
 """Limits by control groups and rlimits, beyond memory, CPU and process count.
 
-Owns the words users have for each knob, and their bounds. What they become on a host is node/host/cgroups's; which
+Owns the words users have for each knob, and their bounds. What they become on a host is node/base/host/cgroups's; which
 nodes can do it is scheduler/placement/requirements.py's. Names of disks and devices are the operator's: users never
 name a path.
 """

@@ -1,6 +1,6 @@
 #!/bin/sh -ex
 # Two jobs and a third that waits for them, and what the workflow used. Snakemake takes no account but one that
-# its user has run jobs in, if there is any: test_as_in_slurm.py may have.
+# its user has run jobs in, if there is any: test_slurm_conformance.py may have.
 cat >Snakefile <<'EOF'
 rule sum:
     input: expand("part.{n}", n=[1, 2])

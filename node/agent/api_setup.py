@@ -1,0 +1,160 @@
+"""What the agent serves by its API: its parts under the names that routes know, and where it listens."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from importlib import import_module
+from itertools import chain
+from ssl import SSLContext
+from typing import TYPE_CHECKING
+
+import trio
+
+from node.agent.assembly import BaseParts, SchedulerParts
+from node.agent.containers import NodeContainers
+from node.api.framework.auth import Authenticator
+from node.api.framework.http_server import Load
+from node.api.framework.server import Listening
+from node.api.framework.services import Bounds, Services
+from node.base.config.agent import AgentConfig
+from node.base.host.mounts.volumes import HOMES, read_roots
+from node.base.security.tokens import Claims
+from node.base.version import version
+from node.containers.network.peer_networks import KEY as NETWORK_CARD
+from node.containers.network.peer_networks import pools_of
+from node.driver.recorded_homes import RecordedHomes
+from node.driver.timings import Measures
+from node.ledger.factory import read_home
+from node.ledger.home_record import Place
+from node.ledger.managed_etcd.ha_status import Cards
+from node.peers.events.cluster import ClusterEvents
+from node.peers.gossip import GossipService
+from node.peers.joining.invitations import ClusterFacts, Invitations
+from scheduler.model.config import SchedulerConfig
+from scheduler.model.notice import Notice, NoticeKind
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp
+
+
+def services(config: AgentConfig, base: BaseParts, parts: SchedulerParts, address: str, place: Place) -> Services:
+    """Return what the API answers with; `address`: its own; `place`: where homes' records belong."""
+    api = config.api
+    return Services(
+        node=config.node_name,
+        number=lambda: parts.number,
+        cluster=config.cluster.name,
+        version=version(),
+        authenticator=Authenticator(
+            base.gossip.key_ring, base.tokens, partial(_tell_first_use, base.events), base.suspensions
+        ),
+        suspensions=base.suspensions,
+        tokens=base.tokens if base.gossip.key_ring is not None else None,
+        jobs=parts.home,
+        logs=parts.runner.logs,
+        images=base.images,
+        registries=base.registries,
+        volumes=base.volumes,
+        peers=base.peers,
+        address=address,
+        host_network=config.host.network,
+        homes_by_owner=any(root.is_parted for name, root in read_roots(config.files.volumes).items() if name == HOMES),
+        check_notify=parts.notifier.check,
+        notify_warning=parts.notifier.warning,
+        members=base.gossip.document,
+        remove_member=base.gossip.remove,
+        member_states=base.gossip.states,
+        member_state=base.gossip.state,
+        renamed=base.members.renamed,
+        keys=base.key_rotation,
+        invitations=_invitations(config, base.gossip),
+        protection=base.protection,
+        recorded=RecordedHomes(
+            lambda home: read_home(config.ledger, config.cluster.name, home, place),
+            SchedulerConfig(history_jobs=config.scheduler.history_jobs_max),
+            base.images,
+        ),
+        events=base.events,
+        load=parts.load,
+        backups=base.backups,
+        exec_sessions=parts.exec_sessions,
+        sites=parts.sites.directory,
+        services=parts.services.control,
+        applications=parts.sites.catalogue,
+        measures=lambda: Measures(
+            counts={str(name): count for name, count in parts.driver.machine.counts.items()},
+            gossip=base.gossip.counters,
+            door=parts.sites.metrics.as_dict() if parts.sites.config.listen else {},
+            timings=parts.driver.timings,
+            pressure=base.runtime.pressure(),
+        ),
+        bounds=Bounds(
+            body_bytes_max=api.body_bytes_max,
+            image_bytes_max=api.image_bytes_max,
+            stall_timeout_s=api.stall_timeout_s,
+        ),
+    )
+
+
+def application(services: Services) -> Load:
+    """Return what loads the API's application, for the first request or another node's first call to the API.
+
+    Importing it takes more than a tenth of all an agent's imports. At the start, nodes would see each other that much
+    later.
+    """
+    built: ASGIApp | None = None
+    building = trio.Lock()
+
+    async def load() -> ASGIApp:
+        nonlocal built
+        if built is None:
+            async with building:
+                module = await trio.to_thread.run_sync(import_module, "node.api.app")  # meanwhile the agent goes on
+                built = built or module.build(services)
+        return built
+
+    services.peers.register_later(load)
+    return load
+
+
+def listening(config: AgentConfig, containers: NodeContainers, tls: SSLContext | None) -> Listening:
+    api = config.api
+    return Listening(
+        host=api.host,
+        port=api.port,
+        socket_path=config.socket_path,
+        users_socket=containers.users_socket,
+        accounts=containers.accounts,
+        connections_max=api.connections_max,
+        stall_timeout_s=api.stall_timeout_s,
+        tls=tls,
+    )
+
+
+def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | None:
+    path = config.key_file
+    if path is None:
+        return None
+
+    def pools() -> Iterable[str]:
+        return chain.from_iterable(
+            pools_of(gossip.state_of(member.name).get(NETWORK_CARD, b"")) for member in gossip.members()
+        )
+
+    facts = ClusterFacts(
+        name=config.cluster.name,
+        keys=lambda: path.read_text(encoding="ascii"),
+        members=gossip.document,
+        alive=Cards(gossip).alive,
+        pools=pools,
+        own_pool=config.runtime.address_pool,
+        routed=config.network.mode == "routed",
+        api_port=config.api.port,
+    )
+    return Invitations(facts)
+
+
+def _tell_first_use(events: ClusterEvents, claims: Claims) -> None:
+    text = f"token {claims.id} of {claims.name} (role {claims.role}) is used for the first time"
+    events.own.tell([Notice(NoticeKind.TOKEN_USED, text, by=claims.name, key=claims.id)])

@@ -1,0 +1,57 @@
+"""The texts of notifications: a subject in Slurm's words, by which people sort their mail, and a document for URLs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from html import escape
+from typing import Any
+
+from node.agent.notify.advice import advice, use_of
+from node.base.notation.quantities import format_elapsed
+from node.base.plain_text import printable
+from scheduler.model.formatting import PREEMPTED_ON, first_of, format_duration, format_size
+from scheduler.model.spec.notify import Occasion
+
+WORDS = {Occasion.BEGIN: "Began", Occasion.END: "Ended", Occasion.FAIL: "Failed", Occasion.REQUEUE: "Requeued"}
+STATES = {"succeeded": "COMPLETED", "failed": "FAILED", "cancelled": "CANCELLED", "lost": "NODE_FAIL"}
+
+
+def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
+    """Return the line, such as `Slurm Job_id=1001 Name=fit Ended, Run time 00:02:00, COMPLETED, ExitCode 0`."""
+    start = f"Slurm Job_id={job['id']} Name={job['asked'].get('title') or job['name']} {WORDS[occasion]}"
+    if occasion in (Occasion.BEGIN, Occasion.REQUEUE):
+        return f"{start}, Queued time {format_elapsed(job.get('started_unix_s', 0.0) - job['submitted_unix_s'])}"
+    results = [task["result"] for task in job.get("listed", ()) if task.get("result")]
+    reasons = [task.get("reason", "") for task in job.get("listed", ())]
+    state = STATES.get(job["state"], job["state"].upper())
+    if job["state"] == "lost" and any(each.startswith(PREEMPTED_ON) for each in reasons):
+        state = "PREEMPTED"
+    if job["state"] == "failed" and results:
+        state = "TIMEOUT" if results[0]["timed_out"] else "OUT_OF_MEMORY" if results[0]["oom_killed"] else state
+    codes = [each["exit_code"] for each in results if each["exit_code"] is not None]
+    ran_s = job.get("ended_unix_s", 0.0) - (job.get("started_unix_s") or job.get("ended_unix_s", 0.0))
+    return f"{start}, Run time {format_elapsed(ran_s)}, {state}, ExitCode {max(codes, default=0)}"
+
+
+def lines(job: Mapping[str, Any]) -> list[str]:
+    """Return the text below the subject: where the job ran, what it used, and what to ask for next time."""
+    use = use_of(job.get("listed", ()))
+    nodes = list(dict.fromkeys(task["node"] for task in job.get("listed", ()) if task.get("node")))
+    texts = [f"on {first_of(nodes, 20)}"] if nodes else []
+    if use is not None:
+        ran, busy = map(format_duration, (use.longest_s, use.cpu_s))
+        texts.append(f"ran {ran}, used {busy} of CPU and {format_size(use.peak_bytes)} of memory")
+        texts += advice(job["asked"], use)
+    failed = next((task for task in job.get("listed", ()) if task["state"] in ("failed", "lost")), None)
+    if failed is not None:
+        written = (failed.get("result") or {}).get("last_lines", "")
+        texts += [f"task {failed['index']}: {failed['reason']}", *(f"  {line}" for line in written.splitlines())]
+    return texts
+
+
+def document(occasion: Occasion, job: Mapping[str, Any], cluster: str) -> bytes:
+    """Return what a URL gets; `text` is what chat rooms show, which takes `<` and `&` for its own signs (Slack's
+    "Formatting text for app surfaces": these three are escaped, and nothing else)."""
+    said = escape("\n".join(map(printable, [subject(occasion, job), *lines(job)])), quote=False)
+    return json.dumps({"text": said, "occasion": occasion, "cluster": cluster, "job": dict(job)}).encode()

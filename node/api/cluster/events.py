@@ -1,0 +1,135 @@
+"""The cluster's events: a page of them as JSON, or a stream of server-sent events.
+
+Users see what happened to their own jobs, operators see everything.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+
+import msgspec
+import trio
+from starlette.responses import Response, StreamingResponse
+
+from node.api.framework.forward import JOB_ID_MAX
+from node.api.framework.node_documents import states
+from node.api.framework.parameters import OWNER, WAIT, YES, Parameter
+from node.api.framework.redaction import for_caller
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import PAGED, Answer, route
+from node.api.jobs.job_list import NEXT_HEADER
+from node.api.schema.documents import EventDocument
+from node.api.schema.render import shown
+from node.base.errors import InvalidValue, NotPermitted
+from node.base.notation.task_ranges import format_ranges
+from node.peers.events.cluster import ClusterEvents, Followed
+from node.peers.events.cursor import Cursor
+from node.peers.events.event import PAGE_MAX, Event, EventFilter
+from scheduler.model.spec.queueing import UNIX_MAX_S
+
+STREAM = "text/event-stream"
+COUNT = 1_000
+KINDS_MAX = 50
+NAME_LENGTH_MAX = 100
+REACHABLE_STATES = ("alive", "suspect", "left")
+_KIND = re.compile(r"[a-z]+(\.[a-z-]+)?", re.ASCII)
+
+_encode = msgspec.json.Encoder().encode
+
+
+@route(
+    "GET /v1/events",
+    OWNER,
+    Parameter("job", "integer", "events of this job", JOB_ID_MAX),
+    Parameter("node", "string", "of this node, and of tasks on it"),
+    Parameter("service", "string", "of this service and its instances"),
+    Parameter("kind", "string", "of these kinds: `task.ended,node`; `node` stands for all that begin with `node.`"),
+    Parameter("since", "moment", "from that moment on", UNIX_MAX_S),
+    Parameter(
+        "after",
+        "string",
+        "events after an earlier answer: its header `X-Next-After` has the cursor. Any node goes on from it",
+    ),
+    Parameter("limit", "integer", "the last so many, or with `since` or `after` the first", PAGE_MAX, 1, COUNT),
+    Parameter("follow", YES, "server-sent events, see below"),
+    WAIT,
+    answers=(Answer(list[EventDocument]), Answer(STREAM)),
+    headers=PAGED,
+)
+async def list_events(context: RequestContext) -> list[EventDocument] | Response:
+    """List the last events, or the first since a moment or behind a cursor."""
+    events, wanted = context.services.events, _filter(context)
+    headers = context.request.headers
+    follow = context.flag("follow") or STREAM in headers.get("accept", "")
+    limit, wait_s = context.integer("limit"), context.wait_s()
+    after = (headers.get("last-event-id", "") if follow else "") or context.text("after")
+    cursor = Cursor.parse(after) if after else Cursor()
+    from_now = not after and not wanted.since_unix_s
+    if follow:
+        context.refuse("limit", "wait_s", because="a stream of events has no end")
+        if from_now:
+            await events.page(wanted, cursor, 0, newest=True)
+        stream = _stream(context, events.follow(wanted, cursor))
+        return StreamingResponse(stream, media_type=STREAM, headers={"cache-control": "no-store"})
+    page, missing = await events.page(wanted, cursor, limit, newest=from_now)
+    if wait_s and not page:
+        with context.services.long_polls.by(context.principal.name):
+            page = await _first(events, wanted, cursor, wait_s)
+    away = [name for name, state in states(context.services).items() if state not in REACHABLE_STATES]
+    context.missing += [*missing, *away]
+    context.headers[NEXT_HEADER] = str(cursor)
+    return [for_caller(context, document(event)) for event in page]
+
+
+async def _first(events: ClusterEvents, wanted: EventFilter, cursor: Cursor, wait_s: float) -> list[Event]:
+    """Return the next events, none if nothing happens in time."""
+    with trio.move_on_after(wait_s):
+        async with aclosing(events.follow(wanted, cursor)) as stream:
+            async for followed in stream:
+                if followed:
+                    return [event for event, _ in followed]
+    return []
+
+
+async def _stream(context: RequestContext, followed: AsyncGenerator[Followed, None]) -> AsyncIterator[bytes]:
+    """Write events as they come. A comment now and then keeps the connection open and shows that it works."""
+    with context.services.long_polls.by(context.principal.name):
+        async with aclosing(followed):
+            yield b": events\n\n"
+            async for batch in followed:
+                told = ((_encode(for_caller(context, document(event))), after.encode()) for event, after in batch)
+                yield b"".join(b"id: %s\ndata: %s\n\n" % (after, data) for data, after in told) or b":\n\n"
+
+
+def document(event: Event) -> EventDocument:
+    notice = event.notice
+    return shown(
+        EventDocument,
+        notice,
+        id=f"{event.position}.{event.source}",
+        unix_s=round(event.unix_s, 3),
+        source=event.source,
+        job=notice.job or None,
+        tasks=format_ranges(notice.tasks),
+        attempt=notice.attempt or None,
+    )
+
+
+def _filter(context: RequestContext) -> EventFilter:
+    owner = context.owner_listed()
+    if owner is None:
+        raise NotPermitted("only operators see what happens to others' jobs")
+    kinds = tuple(kind for kind in context.text("kind").split(",") if kind)
+    for kind in kinds:
+        if len(kinds) > KINDS_MAX or _KIND.fullmatch(kind) is None:
+            raise InvalidValue("kind", kind, "expected kinds such as task.ended or node, with commas between")
+    return EventFilter(
+        owner=owner,
+        job=context.integer("job"),
+        node=context.text("node")[:NAME_LENGTH_MAX],
+        service=context.text("service")[:NAME_LENGTH_MAX],
+        kinds=kinds,
+        since_unix_s=context.seconds("since") or 0.0,
+    )

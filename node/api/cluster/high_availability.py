@@ -1,0 +1,73 @@
+"""What the cluster loses with a host: whether jobs survive it, and the order to see to that."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import route
+from node.base.errors import NotFound
+from node.ledger.managed_etcd.ha_status import MemberStatus
+from node.ledger.managed_etcd.high_availability import Protection
+from scheduler.model.notice import NoticeKind
+
+
+class ProtectionOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Whether jobs shall survive the loss of their home; `hosts`: those that keep the records, chosen if left out."""
+
+    protected: bool
+    hosts: Annotated[tuple[str, ...], msgspec.Meta(max_length=5)] = ()
+
+
+class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster. `decided`: somebody has said whether it is protected; `unprotected`: homes whose jobs would be lost
+    with their host; `moving`: those whose record is on its way; `own_etcd`: in an etcd that their configuration names;
+    `away`: hosts that are lost, or whose agent is off.
+    """
+
+    name: str
+    protected: bool
+    hosts_that_may_be_lost: int
+    decided: bool
+    members: tuple[MemberStatus, ...]
+    unprotected: tuple[str, ...]
+    moving: tuple[str, ...]
+    own_etcd: tuple[str, ...]
+    away: tuple[str, ...]
+
+
+@route("GET /v1/cluster")
+async def show(context: RequestContext) -> ClusterDocument:
+    """Say how many hosts may be lost."""
+    protection = _protection(context)
+    status = msgspec.structs.asdict(protection.status())
+    return ClusterDocument(name=context.services.cluster, decided=protection.place.now.version > 0, **status)
+
+
+@route("POST /v1/cluster/protection", admins="change where jobs' records are kept")
+async def order(context: RequestContext, body: ProtectionOrder) -> ClusterDocument:
+    """Have jobs survive the loss of their home, or not."""
+    protection = _protection(context)
+    if body.protected:
+        await protection.protect(body.hosts)
+    else:
+        await protection.release()
+    fate = "survive the loss of their home" if body.protected else "are kept by their home alone"
+    context.tell(NoticeKind.SETTING_CHANGED, f"jobs {fate} from now on")
+    return await show(context)
+
+
+@route("POST /v1/cluster/recovery", admins="go on without hosts that kept records")
+async def recover(context: RequestContext) -> ClusterDocument:
+    """Go on after most hosts that kept the records were lost for good."""
+    await _protection(context).recover()
+    context.tell(NoticeKind.SETTING_CHANGED, "jobs' records go on without the hosts that are lost")
+    return await show(context)
+
+
+def _protection(context: RequestContext) -> Protection:
+    if context.services.protection is None:
+        raise NotFound("this node only stands in for another one; ask another")
+    return context.services.protection

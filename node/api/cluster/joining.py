@@ -1,0 +1,59 @@
+"""New hosts join the cluster here: invitations, and the one request that needs an invitation instead of a token."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+
+from node.api.framework.request import RequestContext, SealedEndpoint, read_body
+from node.api.framework.routes import route
+from node.api.framework.services import Services
+from node.base.errors import NotFound
+from node.peers.joining.invitations import Invitations
+
+BODY_BYTES_MAX = 128 << 10
+VALID_S_MAX = 7 * 86_400.0
+NO_KEY = "this node has no cluster key (cluster.key_file), so nobody can join it"
+
+
+class InvitationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What an invitation is for."""
+
+    hosts: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 1
+    valid_s: Annotated[float, msgspec.Meta(gt=0, le=VALID_S_MAX)] = 3_600.0
+
+
+ONE_HOST = InvitationRequest()
+
+
+class InvitationDocument(msgspec.Struct):
+    """An invitation: `token` is what the new host shows, at `address`, until `until` (seconds since 1970)."""
+
+    token: str
+    address: str
+    hosts: int
+    until: float
+
+
+@route("POST /v1/cluster/invitations", status=201, admins="invite hosts into the cluster")
+async def invite(context: RequestContext, body: InvitationRequest = ONE_HOST) -> InvitationDocument:
+    """Invite hosts into the cluster."""
+    invitation, until = _invitations(context.services).make(body.hosts, body.valid_s)
+    return InvitationDocument(str(invitation), context.services.address, body.hosts, until)
+
+
+class JoinEndpoint(SealedEndpoint):
+    """The ASGI application of POST /v1/cluster/join: sealed under an invitation, both ways."""
+
+    async def _answer(self, request: Request) -> Response:
+        body = await read_body(request, BODY_BYTES_MAX, self._services.bounds.stall_timeout_s)
+        return Response(_invitations(self._services).answer(body), media_type="application/octet-stream")
+
+
+def _invitations(services: Services) -> Invitations:
+    if services.invitations is None:
+        raise NotFound(NO_KEY)
+    return services.invitations

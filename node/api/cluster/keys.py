@@ -1,0 +1,93 @@
+"""The cluster's keys: lists them by id and changes them on all nodes. No key itself is ever sent to a client."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import route
+from node.api.schema.documents import KeysDocument, NodeKeysDocument
+from node.base.errors import InvalidValue, NotFound, NotPermitted
+from node.base.security.keys import parse_key
+from node.peers.key_rotation import KeyTable
+from scheduler.model.notice import NoticeKind
+
+if TYPE_CHECKING:
+    from node.peers.key_rotation import KeyRotation
+
+NEW = "new"
+KEY_ID = re.compile(r"[0-9a-f]{4}", re.ASCII)
+MAY = "see and change the cluster's keys"
+ORDERS = '{"add": "new"}, {"add": BASE64}, {"use": ID} or {"remove": ID}'
+
+_decode = msgspec.json.Decoder(dict[str, str]).decode
+
+
+@route("GET /v1/keys", admins=MAY)
+async def show(context: RequestContext) -> KeysDocument:
+    """Say which node holds which keys."""
+    return _answer(context, await _keys(context).table())
+
+
+@route("POST /v1/keys", takes=dict[str, str], admins=MAY)
+async def change(context: RequestContext) -> KeysDocument:
+    """Carry out one order about the keys, on all live nodes."""
+    keys = _keys(context)
+    order, value = _order(await context.body())
+    if order == "add":
+        key_id, table = await keys.add(None if value == NEW else _key(context, value))
+        context.tell(NoticeKind.KEYS_CHANGED, f"key {key_id} is added")
+        return _answer(context, table, key_id)
+    if KEY_ID.fullmatch(value) is None:
+        raise InvalidValue(order, "(not shown)", "expected a key's id, four hex digits such as 3fa9")
+    table = await (keys.use if order == "use" else keys.remove)(value)
+    context.tell(NoticeKind.KEYS_CHANGED, f"key {value} {'seals from now on' if order == 'use' else 'is removed'}")
+    return _answer(context, table, value)
+
+
+def _keys(context: RequestContext) -> KeyRotation:
+    if context.services.keys is None:
+        raise NotFound("this node has no cluster key (cluster.key_file), so there is nothing to change")
+    return context.services.keys
+
+
+def _order(body: bytes) -> tuple[str, str]:
+    """Return the order and the key's id. Errors never repeat the body, because it may hold a key."""
+    try:
+        orders = list(_decode(body).items())
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        orders = []
+    if len(orders) != 1 or orders[0][0] not in ("add", "use", "remove"):
+        raise InvalidValue("body", "(not shown)", f"expected {ORDERS}")
+    return orders[0]
+
+
+def _key(context: RequestContext, text: str) -> bytes:
+    client = context.request.client
+    if client is not None and client.host and not _is_loopback(client.host):
+        raise NotPermitted('a key may come by the local socket or loopback alone; order {"add": "new"} from afar')
+    try:
+        return parse_key(text)
+    except ValueError:
+        raise InvalidValue("add", "(not shown)", f'expected "{NEW}" or 32 random bytes as base64') from None
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def _answer(context: RequestContext, table: KeyTable, key_id: str = "") -> KeysDocument:
+    rows = [NodeKeysDocument(row.node, row.ids[0] if row.ids else None, row.ids, row.why) for row in table.nodes]
+    named = {row.node for row in table.nodes}
+    for member in context.services.members():
+        name, state = str(member["name"]), str(member["state"])
+        if name not in named and state != "left":
+            rows.append(NodeKeysDocument(name, None, (), f"not asked: it is {state}"))
+    return KeysDocument(key_id, table.version, sorted(rows, key=lambda row: row.name), table.lacking)

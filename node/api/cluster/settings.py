@@ -1,0 +1,120 @@
+"""The cluster's settings: anyone may read them, operators change them, on any node."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Literal
+
+import msgspec
+
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import Answer, route
+from node.api.schema.documents import SettingNameDocument
+from node.api.schema.syntax import format_constraint, parse_constraints
+from node.base.errors import InvalidValue, NotFound
+from node.containers.volumes import quotas
+from node.containers.volumes.quotas import VolumeRoom
+from scheduler.model import settings
+from scheduler.model.events import SetSetting
+from scheduler.model.formatting import did_you_mean
+from scheduler.model.notice import NoticeKind
+from scheduler.model.settings import AnySetting, Partition, Setting
+
+KINDS: dict[str, type[Setting]] = {**settings.KINDS, quotas.KIND: VolumeRoom}
+NODE_LIST_LENGTH_MAX = 65_536
+"""Of a partition's constraint: one of Slurm's names all its nodes."""
+
+
+def _struct(kind: str, *more: tuple[str, Any], **options: Any) -> type[msgspec.Struct]:
+    """Return what a kind of setting is to users: its fields, with constraints as they are written."""
+    fields = [
+        (field.name, tuple[str, ...] if field.name == "constraints" else field.type, _default_of(field))
+        for field in msgspec.structs.fields(KINDS[kind])
+    ]
+    name = f"{KINDS[kind].__name__}{'Document' if more else 'Body'}"
+    return msgspec.defstruct(
+        name, [*more, *fields], kw_only=True, namespace={"__doc__": KINDS[kind].__doc__}, **options
+    )
+
+
+def _default_of(field: msgspec.structs.FieldInfo) -> Any:
+    if field.default_factory is not msgspec.NODEFAULT:
+        return msgspec.field(default_factory=field.default_factory)
+    return msgspec.field(default=field.default)
+
+
+BODIES = tuple(_struct(kind, forbid_unknown_fields=True) for kind in KINDS)
+DOCUMENTS = tuple(_struct(kind, ("kind", Literal[kind]), ("name", str)) for kind in KINDS)
+"""The types of settings, from which the API's description is made."""
+
+
+@route("GET /v1/settings", answers=(Answer([DOCUMENTS]),))
+async def show(context: RequestContext) -> list[dict[str, Any]]:
+    """List the cluster's settings."""
+    return [document(name, value) for name, value in _all(context).items()]
+
+
+@route(
+    "PUT /v1/settings/{kind}/{name}",
+    answers=(Answer(DOCUMENTS),),
+    takes=BODIES,
+    operators="change the cluster's settings",
+)
+async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
+    """Change a setting as a whole."""
+    kind, name = context.path("kind"), context.path("name")
+    if kind not in KINDS:
+        raise InvalidValue("kind", kind, f"expected one of {', '.join(KINDS)}")
+    value = setting(kind, body)
+    if isinstance(value, VolumeRoom):
+        await context.services.volumes.set_room(name, value)
+        context.tell(NoticeKind.SETTING_CHANGED, f"{kind}/{name} is set")
+    else:
+        await context.services.jobs.ask(SetSetting(f"{kind}/{name}", value, time.time(), context.principal.name))
+    return document(f"{kind}/{name}", value)
+
+
+@route("DELETE /v1/settings/{kind}/{name}", status=202, operators="change the cluster's settings")
+async def remove(context: RequestContext) -> SettingNameDocument:
+    """Remove a setting."""
+    name = f"{context.path('kind')}/{context.path('name')}"
+    known = _all(context)
+    if name not in known:
+        raise NotFound(f"{name} is not set{did_you_mean(name, known)}")
+    if isinstance(known[name], VolumeRoom):
+        await context.services.volumes.set_room(context.path("name"), None)
+        context.tell(NoticeKind.SETTING_REMOVED, f"{name} is removed")
+    else:
+        await context.services.jobs.ask(SetSetting(name, None, time.time(), context.principal.name))
+    return SettingNameDocument(context.path("kind"), context.path("name"))
+
+
+def _all(context: RequestContext) -> dict[str, Setting]:
+    return {**dict(context.services.jobs.machine.settings()), **context.services.volumes.rooms.settings()}
+
+
+def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeRoom:
+    """Return a setting from its fields; InvalidValue names the one that is wrong."""
+    known = KINDS[kind].__struct_fields__
+    unknown = next((field for field in body if field not in known), None)
+    if unknown is not None:
+        raise InvalidValue(unknown, body[unknown], f"known: {', '.join(known)}")
+    if "constraints" in body:
+        parsed = (parse_constraints(str(each), NODE_LIST_LENGTH_MAX) for each in body["constraints"])
+        body = body | {"constraints": [one for each in parsed for one in each]}
+    try:
+        value: AnySetting | VolumeRoom = msgspec.convert(body | {"type": kind}, KINDS[kind])  # type: ignore[assignment]
+    except msgspec.ValidationError as error:
+        text, _, path = str(error).partition(" - at `$.")
+        field = path.rstrip("`") or text.partition("field `")[2].rstrip("`") or kind
+        raise InvalidValue(field, body.get(field), text[:1].lower() + text[1:]) from None
+    return value
+
+
+def document(name: str, value: Setting) -> dict[str, Any]:
+    """Return a setting as users see it: all its fields, constraints as they are written."""
+    kind, _, own = name.partition("/")
+    fields = {field: getattr(value, field) for field in value.__struct_fields__}
+    if isinstance(value, Partition | VolumeRoom):
+        fields["constraints"] = [format_constraint(each) for each in value.constraints]
+    return {"kind": kind, "name": own, **fields}

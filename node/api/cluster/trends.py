@@ -1,0 +1,82 @@
+"""Load history: how full the cluster or a node was, and how tasks ended, over the last hours, day or week."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import msgspec
+
+from node.api.framework.forward import at_node
+from node.api.framework.parameters import Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import Answering, route
+from node.api.schema.documents import Amounts
+from node.driver.trends import SPANS, Step
+
+
+class LoadDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A step that began at `unix_s`: means of what was there, and how many attempts `ended` in it.
+
+    `failed`: those that went wrong, and not because they were told to end. `waiting`: jobs in the queue.
+    """
+
+    unix_s: int
+    nodes: float
+    containers: float
+    permitted: Amounts
+    committed: Amounts
+    used: Amounts
+    waiting: float
+    oldest_wait_s: int
+    ended: int
+    failed: int
+
+
+class TrendDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """Of one node, or of all (`node` is empty) as the asked one saw them.
+
+    A step in which it took no samples is left out: its agent did not run.
+    """
+
+    node: str
+    step_s: int
+    steps: list[LoadDocument]
+
+
+async def _at_named(context: RequestContext, answer: Answering) -> Any:
+    return await at_node(context, answer, context.text("node") or context.services.node)
+
+
+@route(
+    "GET /v1/trends",
+    Parameter("node", "string", "of this node alone"),
+    Parameter("span", tuple(SPANS), "the last 3 hours, a day or a week"),
+    at=_at_named,
+)
+async def show(context: RequestContext) -> TrendDocument:
+    """Say how full the cluster or a node was, how long the queue, and how tasks ended."""
+    name, span, load = context.text("node"), context.text("span"), context.services.load
+    step_s, steps = SPANS[span].step_s, (load.own if name else load.cluster).steps(span, time.time())
+    return TrendDocument(node=name, step_s=step_s, steps=[_document(step, step_s) for step in steps])
+
+
+def _document(step: Step, step_s: int) -> LoadDocument:
+    total, samples = step.sum, step.samples
+
+    def amounts(name: str) -> Amounts:
+        cpu_milli, memory_bytes = (getattr(total, f"{name}_{unit}") for unit in ("cpu_milli", "memory_bytes"))
+        return Amounts(cpu_milli=round(cpu_milli / samples), memory_bytes=round(memory_bytes / samples))
+
+    return LoadDocument(
+        unix_s=step.number * step_s,
+        nodes=round(total.nodes / samples, 2),
+        containers=round(total.containers / samples, 2),
+        permitted=amounts("permitted"),
+        committed=amounts("committed"),
+        used=amounts("used"),
+        waiting=round(total.waiting / samples, 2),
+        oldest_wait_s=round(total.oldest_wait_s / samples),
+        ended=total.ended,
+        failed=total.failed,
+    )

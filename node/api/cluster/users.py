@@ -1,0 +1,109 @@
+"""Routes that show a user's workloads, and suspend and resume users."""
+
+from __future__ import annotations
+
+import msgspec
+
+from node.api.framework import node_documents
+from node.api.framework.forward import from_all
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import MISSING, route
+from node.api.schema.documents import JobSummaryDocument
+from node.base.errors import InvalidValue
+from node.base.security.tokens import check_user_name
+from scheduler.job_list import JobFilter
+from scheduler.model.job import State
+from scheduler.model.notice import NoticeKind
+
+JOBS_MAX = 100
+UNFINISHED = frozenset({State.PENDING, State.RUNNING})
+
+
+class WorkloadsDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A user's workloads, which do not depend on a token.
+
+    `jobs`: the ids of up to 100 unfinished jobs, including those of services and sites.
+    `more_jobs`: whether there are more unfinished jobs than are listed.
+    """
+
+    schedules: list[str]
+    services: list[str]
+    sites: list[str]
+    jobs: list[int]
+    more_jobs: bool
+
+
+class UserDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A user. While the user is suspended, `suspended_by` names the operator and `suspended_unix_s` is the time."""
+
+    name: str
+    suspended: bool
+    suspended_by: str = ""
+    suspended_unix_s: float = 0.0
+    workloads: WorkloadsDocument | msgspec.UnsetType = msgspec.UNSET
+
+
+@route("GET /v1/suspensions", operators="list suspended users")
+async def list_suspensions(context: RequestContext) -> list[UserDocument]:
+    """List the suspended users."""
+    return [_document(context, each.user) for each in context.services.suspensions.active()]
+
+
+@route("GET /v1/users/{name}", headers=MISSING, operators="see users' workloads")
+async def show(context: RequestContext) -> UserDocument:
+    """Show whether a user is suspended, and list the user's workloads."""
+    name = check_user_name(context.path("name"))
+    return msgspec.structs.replace(_document(context, name), workloads=await workloads(context, name))
+
+
+@route("POST /v1/users/{name}/suspend", headers=MISSING, operators="suspend users")
+async def suspend(context: RequestContext) -> UserDocument:
+    """Suspend a user on all nodes.
+
+    The user's requests are refused, schedules are paused, services and sites are stopped, and waiting jobs are held.
+    Running batch tasks continue, and nothing is deleted.
+    """
+    return await _change(context, suspended=True)
+
+
+@route("POST /v1/users/{name}/resume", headers=MISSING, operators="resume users")
+async def resume(context: RequestContext) -> UserDocument:
+    """End a user's suspension on all nodes."""
+    return await _change(context, suspended=False)
+
+
+async def workloads(context: RequestContext, user: str) -> WorkloadsDocument:
+    """Collect a user's workloads from all nodes. Nodes that do not respond are added to `context.missing`."""
+    services = context.services
+    query = f"/v1/jobs?owner={user}&state=pending,running&limit={JOBS_MAX + 1}"
+    others = await from_all(context, JobSummaryDocument, get=query)
+    own = services.jobs.machine.jobs(JobFilter(owner=user, states=UNFINISHED, limit=JOBS_MAX + 1))
+    # Nodes of the first release ignore the filter.
+    jobs = {job.id for job in own} | {job.id for job in others if job.owner == user and job.state in UNFINISHED}
+    sites, missing = await services.sites.all_of(user)
+    context.missing = sorted({*context.missing, *missing})
+    return WorkloadsDocument(
+        schedules=sorted(each.name for each in services.jobs.machine.parts.schedules.definitions.all(user)),
+        services=[each.service.name for each in services.services.all_of(user)],
+        sites=sorted(each.key for each in sites),
+        jobs=sorted(jobs)[:JOBS_MAX],
+        more_jobs=len(jobs) > JOBS_MAX,
+    )
+
+
+async def _change(context: RequestContext, *, suspended: bool) -> UserDocument:
+    name, caller = check_user_name(context.path("name")), context.principal.name
+    if suspended and name == caller:
+        raise InvalidValue("user", name, "expected another user: you cannot suspend yourself")
+    unconfirmed = await context.services.suspensions.change(name, caller, suspended=suspended)
+    context.tell(NoticeKind.SETTING_CHANGED, f"user {name} is {'suspended' if suspended else 'resumed'}")
+    document = await workloads(context, name)
+    context.missing = sorted({*unconfirmed, *node_documents.others(context.services)[1]})
+    return msgspec.structs.replace(_document(context, name), workloads=document)
+
+
+def _document(context: RequestContext, name: str) -> UserDocument:
+    entry = context.services.suspensions.get(name)
+    if entry is None:
+        return UserDocument(name=name, suspended=False)
+    return UserDocument(name=name, suspended=True, suspended_by=entry.by, suspended_unix_s=entry.unix_s)

@@ -1,0 +1,108 @@
+"""Requests that one node answers for another, and their answers, as they travel between nodes.
+
+`forward.py` sends them; here they run through this node's own routes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import msgspec
+from starlette.types import ASGIApp, Message, Receive, Scope
+
+from node.api.framework.request import FORWARDED
+from node.base.errors import InvalidValue, NotFound
+from node.base.security.tokens import Principal, Role
+
+PREFIX = "/v1/"
+KEPT_HEADERS = (
+    *(b"content-type", b"retry-after", b"allow", b"x-fofoca-missing"),
+    *(b"x-next-offset", b"x-ended", b"x-attempt", b"x-newest-attempt", b"x-size", b"x-gaps"),
+)
+
+
+class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True):
+    """A request with a body that fits into one sealed call."""
+
+    method: str
+    path: str
+    query: bytes
+    user: str
+    role: Role
+    body: bytes = b""
+
+
+class ForwardedResponse(msgspec.Struct, frozen=True, array_like=True):
+    """The answer to a forwarded request."""
+
+    status: int
+    headers: tuple[tuple[bytes, bytes], ...]
+    body: bytes
+
+
+_decode_request = msgspec.msgpack.Decoder(ForwardedRequest).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def receiver(app: ASGIApp) -> Callable[[str, bytes], Awaitable[bytes]]:
+    """Return the handler of the call `http`: runs a forwarded request through this node's own routes."""
+
+    async def handle(_sender: str, payload: bytes) -> bytes:
+        try:
+            request = _decode_request(payload)
+        except msgspec.DecodeError:
+            raise InvalidValue("request", "", "expected a forwarded request of this version") from None
+        if not request.path.startswith(PREFIX):
+            raise NotFound(f"{request.path[:80]!r} is not forwarded")
+        return _encode(await carry_out(app, request))
+
+    return handle
+
+
+async def carry_out(app: ASGIApp, request: ForwardedRequest) -> ForwardedResponse:
+    """Run a forwarded request through an application."""
+    answer = _Answer()
+    await app(_scope(request), _body_of(request), answer.send)
+    return answer.response()
+
+
+class _Answer:
+    """Collects an application's answer. Its size is bounded by that of sealed bodies."""
+
+    def __init__(self) -> None:
+        self._status = 500
+        self._headers: tuple[tuple[bytes, bytes], ...] = ()
+        self._body = bytearray()
+
+    async def send(self, message: Message) -> None:
+        if message["type"] == "http.response.start":
+            self._status = message["status"]
+            self._headers = tuple((name, value) for name, value in message["headers"] if name in KEPT_HEADERS)
+        else:
+            self._body += message.get("body", b"")
+
+    def response(self) -> ForwardedResponse:
+        return ForwardedResponse(self._status, self._headers, bytes(self._body))
+
+
+def _scope(request: ForwardedRequest) -> Scope:
+    return {
+        "type": "http",
+        "asgi": {"version": "3.0"},
+        "http_version": "1.1",
+        "method": request.method,
+        "scheme": "http",
+        "path": request.path,
+        "raw_path": request.path.encode(),
+        "root_path": "",
+        "query_string": request.query,
+        "headers": [],
+        FORWARDED: Principal(request.user, request.role),
+    }
+
+
+def _body_of(request: ForwardedRequest) -> Receive:
+    async def receive() -> Message:
+        return {"type": "http.request", "body": request.body, "more_body": False}
+
+    return receive

@@ -1,0 +1,181 @@
+"""Encodes nodes for the API, one or all at once.
+
+Encoding ten thousand nodes for each request would keep the agent busy. So a node is encoded again only when something
+about it has changed, and the agent's other tasks get their turn in between.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+import trio
+
+from node.api.framework.services import Services
+from node.api.schema.documents import Amounts, NodeDocument, NodeReservationDocument, Ratios
+from node.api.schema.render import shown
+from scheduler.model.report import Outlook, Report
+from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
+from scheduler.model.settings import Reservation
+from scheduler.placement.requirements import stands_at
+from scheduler.views import NodeStatus
+
+REACHABLE_STATES = ("alive", "suspect")
+STATES = ("alive", "suspect", "down", "failed", "left")
+IN_ONE_GO = 200
+Reservations = Mapping[str, tuple[NodeReservationDocument, ...]]
+_UNKNOWN = Report(node="", number=0, boot_epoch=0, sequence=0, capacity=Resources(), allocatable=Resources())
+
+
+class NodeFacts(NamedTuple):
+    name: str
+    number: int
+    state: str
+    leads: bool
+    address: str
+    report: Report
+    reservations: tuple[NodeReservationDocument, ...]
+
+
+def states(services: Services) -> dict[str, str]:
+    """Return the state of every node by name: gossip's word where it has one, else the scheduler's."""
+    heard = services.member_states()
+    return {node.name: heard.get(node.name) or _state(node) for node in services.jobs.machine.nodes()} | heard
+
+
+def host_states(services: Services) -> dict[str, str]:
+    """Return the states as people are told them: a host is lost, also while a stand-in answers under its name."""
+    lost = (node.name for node in services.jobs.machine.nodes() if stands_at(node.report))
+    known = states(services)
+    return known | {name: _of_lost_host(known[name]) for name in lost}
+
+
+def _of_lost_host(stand_in_state: str) -> str:
+    return "left" if stand_in_state == "left" else "failed"
+
+
+def others(services: Services) -> tuple[list[str], list[str]]:
+    """Return the other nodes that can be asked, and those that can't: lists lack what only these know.
+
+    Nodes that have left count, too: their containers may run on during an upgrade.
+    """
+    other_states = {name: state for name, state in states(services).items() if name != services.node}
+    reachable = [name for name, state in other_states.items() if state in REACHABLE_STATES]
+    return reachable, [name for name in other_states if name not in reachable]
+
+
+def state_of(services: Services, name: str) -> str:
+    """Return the state of one node; empty for one never heard of."""
+    node = services.jobs.machine.node_status(name)
+    return services.member_state(name) or (_state(node) if node is not None else "")
+
+
+def document(services: Services, name: str) -> NodeDocument | None:
+    """Return one node; None for one never heard of."""
+    node = services.jobs.machine.node_status(name)
+    if node is None:
+        return None
+    return _document(_facts(services, node, services.jobs.machine.leader, _reservations(services)))
+
+
+async def encode_all(services: Services) -> bytes:
+    """Return every node this one has heard of, as JSON."""
+    leader, former, encoded = services.jobs.machine.leader, services.node_texts, 0
+    reservations = _reservations(services)
+    texts: dict[str, tuple[object, bytes]] = {}
+    for node in services.jobs.machine.nodes():
+        facts = _facts(services, node, leader, reservations)
+        known = former.get(node.name)
+        if known is None or known[0] != facts:
+            known = facts, msgspec.json.encode(_document(facts))
+            encoded += 1
+            if encoded % IN_ONE_GO == 0:
+                await trio.lowlevel.checkpoint()
+        texts[node.name] = known
+    former.clear()
+    former.update(texts)
+    return b"[" + b",".join([text for _, text in texts.values()]) + b"]"
+
+
+def _reservations(services: Services) -> Reservations:
+    """Return the present and future reservations by node, the next one first."""
+    by_node: dict[str, tuple[NodeReservationDocument, ...]] = {}
+    known = [(name, each) for name, each in services.jobs.machine.settings() if isinstance(each, Reservation)]
+    for name, value in sorted(known, key=lambda pair: pair[1].start_unix_s):
+        if value.end_unix_s > time.time():
+            own = name.partition("/")[2]
+            window = NodeReservationDocument(name=own, start_unix_s=value.start_unix_s, end_unix_s=value.end_unix_s)
+            by_node |= {node: (*by_node.get(node, ()), window) for node in value.nodes}
+    return by_node
+
+
+def _facts(services: Services, node: NodeStatus, leader: str, reservations: Reservations) -> NodeFacts:
+    name = node.name
+    return NodeFacts(
+        name,
+        node.number,
+        services.member_state(name) or _state(node),
+        name == leader,
+        services.peers.address_of(name) or (services.address if name == services.node else ""),
+        node.report or _UNKNOWN,
+        reservations.get(name, ()),
+    )
+
+
+def _document(facts: NodeFacts) -> NodeDocument:
+    report, stand_in = facts.report, stands_at(facts.report)
+    return shown(
+        NodeDocument,
+        report,
+        name=facts.name,
+        address=facts.address,
+        number=facts.number or None,
+        state=_of_lost_host(facts.state) if stand_in else facts.state,
+        stand_in=stand_in if facts.state in REACHABLE_STATES else "",
+        capacity=_amounts(report.capacity),
+        allocatable=_amounts(report.allocatable),
+        committed=_amounts(report.committed),
+        used=_amounts(report.used),
+        overcommit=Ratios(
+            cpu=_ratio(report.committed.cpu_milli, report.allocatable.cpu_milli),
+            memory=_ratio(report.committed.memory_bytes, report.allocatable.memory_bytes),
+        ),
+        permitted=Ratios(cpu=report.cpu_ratio_permille / 1000, memory=report.memory_ratio_permille / 1000),
+        labels=dict(report.labels),
+        leader=facts.leads,
+        closed_for=report.closed_for[0],
+        closed_by=report.closed_for[1],
+        closed_unix_s=report.closed_for[2],
+        orphans=dict(report.orphans),
+        reservations=facts.reservations,
+        **_outlook(report.outlook),
+    )
+
+
+def _outlook(outlook: Outlook | None) -> dict[str, Any]:
+    """What a node expects to be used; nodes of the first release don't tell."""
+    if outlook is None:
+        return {}
+    learns = {"cpu": outlook.learns_cpu, "memory": outlook.learns_memory}
+    return {
+        "peak": _amounts(outlook.peak),
+        "sure": outlook.sure_permille / 1000,
+        "learns": [name for name, learnt in learns.items() if learnt],
+        "pressure": {name: share / 100 for name, share in zip(("cpu", "memory", "io"), outlook.pressure, strict=False)},
+    }
+
+
+def _state(node: NodeStatus) -> str:
+    """One that was there before this node's restart, and is not heard of, counts as failed."""
+    return node.state.value if node.state.value in STATES else "failed"
+
+
+def _amounts(resources: Resources) -> Amounts:
+    extra = {name: count for name, count in resources.extra if count and name not in (WHOLE_NODE, EXCLUSIVE_CORES)}
+    return Amounts(cpu_milli=resources.cpu_milli, memory_bytes=resources.memory_bytes, extra=extra)
+
+
+def _ratio(committed: int, allocatable: int) -> float:
+    return round(committed / allocatable, 3) if allocatable else 0.0

@@ -1,0 +1,138 @@
+"""Query parameters: their declaration, their checks, and what happens with unknown ones.
+
+A request that changes something is refused if it has an unknown parameter: `?dry-run=yes` must not delete. A request
+that only reads is answered, and a header names the unknown ones, so that clients of later releases still work.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Literal, NamedTuple
+from urllib.parse import parse_qsl, quote, urlencode
+
+from node.api.schema.syntax import TASK_INDEX_MAX
+from node.base.errors import InvalidValue
+from node.base.notation.timestamps import parse_since
+
+UNKNOWN_HEADER = "x-fofoca-unknown-parameters"
+NAMED_MAX = 10
+NAME_LENGTH_MAX = 80
+
+
+class Parameter(NamedTuple):
+    """A query parameter of a route. `values`: its type, as JSON Schema calls it, or all possible values, the default
+    first.
+
+    `low`, `high`: the bounds of a number; `default`: the value of a whole number that is left out.
+    """
+
+    name: str
+    values: Literal["string", "integer", "number", "moment"] | tuple[str, ...]
+    meaning: str
+    high: float | None = None
+    low: int = 0
+    default: int = 0
+
+    @classmethod
+    def up_to(cls, name: str, meaning: str, high: int, low: int = 1) -> Parameter:
+        """Return a whole number that defaults to its maximum."""
+        return cls(name, "integer", meaning, high, low, high)
+
+    def choice(self, text: str | None) -> str:
+        """Return one of the values; InvalidValue."""
+        assert isinstance(self.values, tuple), self.name
+        if text is None:
+            return self.values[0]
+        if text not in self.values:
+            raise InvalidValue(self.name, text, f"expected one of {', '.join(self.values)}")
+        return text
+
+    def integer(self, text: str | None) -> int:
+        """Return a whole number within the bounds; InvalidValue."""
+        assert self.values == "integer", self.name
+        return self.default if text is None else whole_number(self.name, text, self.low, int(self.high or 0))
+
+    def seconds(self, text: str | None) -> float | None:
+        """Return a number within the bounds, None where it is left out; InvalidValue."""
+        assert self.values in ("number", "moment"), self.name
+        if text is None:
+            return None
+        try:
+            number = float(text)
+        except ValueError:
+            number = math.nan
+        high = math.inf if self.high is None else self.high
+        if not self.low <= number <= high:
+            raise InvalidValue(self.name, text, f"expected seconds, from {self.low} to {high:g}")
+        return number
+
+
+YES = ("0", "1")
+WAIT = Parameter("wait_s", "number", "seconds to wait for what is asked about; 60 at most")
+TASK = Parameter("task", "integer", "the index of a task", TASK_INDEX_MAX)
+STRICT = Parameter("strict", YES, "refuse what would wait for more than room")
+TASKS = Parameter("tasks", "string", "these tasks of an array alone: 0-24,30")
+OWNER = Parameter("owner", "string", "only this user's")
+OF_USER = Parameter("owner", "string", "whose it is, for operators; left out: the caller's")
+
+
+def with_moments(query: bytes, known: Sequence[Parameter], now_unix_s: float) -> bytes:
+    """Return a query with every moment as seconds since 1970, as other nodes read them. Raises InvalidValue."""
+    names = {parameter.name for parameter in known if parameter.values == "moment"}
+    if not names or not query:
+        return query
+    pairs = parse_qsl(query.decode("latin-1"), keep_blank_values=True)
+    converted = [(name, _seconds_since_1970(name, text, now_unix_s) if name in names else text) for name, text in pairs]
+    return urlencode(converted).encode() if converted != pairs else query
+
+
+def _seconds_since_1970(name: str, text: str, now_unix_s: float) -> str:
+    with suppress(ValueError):
+        float(text)
+        return text
+    return f"{max(0.0, parse_since(text, now_unix_s, name)):.3f}"
+
+
+def whole_number(name: str, text: str, low: int, high: int) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) <= 30 and low <= int(text) <= high):
+        raise InvalidValue(name, text, f"expected a whole number from {low} to {high}")
+    return int(text)
+
+
+def unknown(given: Iterable[str], known: Sequence[Parameter]) -> list[str]:
+    """Return the given names that the route does not have."""
+    names = {parameter.name for parameter in known}
+    return [name for name in given if name not in names]
+
+
+def check(given: Iterable[tuple[str, str]], known: Sequence[Parameter]) -> None:
+    """Raise InvalidValue if a known parameter has an invalid value, or two different values.
+
+    This runs before the handler, which may read a parameter only in some cases and reads only its last value.
+    """
+    seen: dict[str, str] = {}
+    for name, text in given:
+        parameter = next((each for each in known if each.name == name), None)
+        if parameter is None:
+            continue
+        if seen.setdefault(name, text) != text:
+            raise InvalidValue(name, text, "expected one value, but the parameter is given more than once")
+        if isinstance(parameter.values, tuple):
+            parameter.choice(text)
+        elif parameter.values == "integer":
+            parameter.integer(text)
+        elif parameter.values != "string":
+            parameter.seconds(text)
+
+
+def refusal(name: str, value: str, known: Sequence[Parameter]) -> InvalidValue:
+    """Return the error for a parameter that a request which changes something does not know."""
+    names = ", ".join(parameter.name for parameter in known)
+    return InvalidValue(name, value, f"there is no such parameter; known here: {names or 'none'}")
+
+
+def as_header(names: Sequence[str]) -> str:
+    """Return names as the value of a header, without characters that could end it."""
+    return ", ".join(quote(name[:NAME_LENGTH_MAX], safe="") for name in names[:NAMED_MAX])

@@ -1,0 +1,163 @@
+"""Maps errors to HTTP statuses and problem documents (RFC 9457).
+
+Clients never see a traceback or an exception's name. `type` is a stable name for programs, `detail` one line for
+people. `field`, `value` and `expected` are there when a value was wrong.
+"""
+
+from __future__ import annotations
+
+import errno
+import secrets
+from typing import Any
+
+import msgspec
+import trio
+from starlette.responses import Response
+
+from node.api.schema.documents import ProblemDocument
+from node.base import logs
+from node.base.errors import (
+    BadSeal,
+    BadToken,
+    Busy,
+    CallerError,
+    DiskFull,
+    InvalidValue,
+    KeysNotSettled,
+    LedgerAway,
+    NotFound,
+    NotNow,
+    NotPermitted,
+    PeerRefused,
+    PeerUnreachable,
+    TooLarge,
+    UnknownImage,
+    UserSuspended,
+    WouldWait,
+    shorten,
+)
+from node.base.plain_text import without_tokens
+from node.containers.images.errors import FetchInterrupted, ImageError, ImageInUse
+from scheduler.model.errors import (
+    ForeignJob,
+    ForOperators,
+    InvalidSpec,
+    NotPossible,
+    Overloaded,
+    OwnerOverloaded,
+    UnknownJob,
+    UnknownSchedule,
+    UnknownService,
+)
+from scheduler.model.job_warning import code_of
+
+TYPE_PREFIX = "urn:fofoca:problem:"
+MEDIA_TYPE = "application/problem+json"
+
+log = logs.get("api")
+
+
+class MethodNotAllowed(Exception):
+    """The path is there, but not for this method."""
+
+    def __init__(self, method: str, allowed: list[str]) -> None:
+        super().__init__(f"{method} is not possible here; possible: {', '.join(allowed)}")
+        self.allowed = allowed
+
+
+_KINDS: list[tuple[type[Exception], int, str, str]] = [
+    (UnknownImage, 400, "unknown-image", "No such image"),
+    (InvalidValue, 400, "invalid-value", "A value can't be taken"),
+    (InvalidSpec, 400, "invalid-value", "A value can't be taken"),
+    (UserSuspended, 403, "not-permitted", "Not yours to do"),
+    (BadToken, 401, "bad-token", "Who calls?"),
+    (BadSeal, 401, "bad-seal", "Not of this cluster"),
+    (NotPermitted, 403, "not-permitted", "Not yours to do"),
+    (ForOperators, 403, "not-permitted", "Not yours to do"),
+    (UnknownJob, 404, "unknown-job", "No such job"),
+    (UnknownService, 404, "unknown-service", "No such service"),
+    (UnknownSchedule, 404, "not-found", "Not found"),
+    (NotFound, 404, "not-found", "Not found"),
+    (MethodNotAllowed, 405, "method-not-allowed", "Not this way"),
+    (trio.TooSlowError, 408, "too-slow", "The request came too slowly"),
+    (WouldWait, 409, "would-wait", "It would wait"),
+    (NotNow, 409, "not-possible", "Not possible now"),
+    (NotPossible, 409, "not-possible", "Not possible now"),
+    (KeysNotSettled, 409, "keys-not-settled", "The nodes' keys differ"),
+    (TooLarge, 413, "too-large", "Too large"),
+    (PeerRefused, 502, "node-refused", "Another node refused"),
+    (PeerUnreachable, 503, "node-unreachable", "Another node can't be reached"),
+    (Busy, 503, "busy", "Too much at once"),
+    (LedgerAway, 503, "ledger-away", "The ledger is out of reach"),
+    (DiskFull, 507, "disk-full", "No space left"),
+    (ImageInUse, 409, "image-in-use", "The image is in use"),
+    (FetchInterrupted, 503, "node-unreachable", "Another node can't be reached"),
+    (ImageError, 400, "bad-image", "An image that can't be taken"),
+    (OwnerOverloaded, 429, "busy", "Too much of one owner"),
+    (Overloaded, 503, "busy", "Too much at once"),
+    (CallerError, 400, "refused", "Refused"),
+    (ForeignJob, 508, "not-the-home", "Forwarded to a node that is not the job's home"),
+]
+
+
+def problem(status: int, kind: str, title: str, detail: str, **members: Any) -> Response:
+    document = ProblemDocument(type=TYPE_PREFIX + kind, title=title, status=status, detail=detail, **members)
+    return Response(without_tokens(msgspec.json.encode(document).decode()), status_code=status, media_type=MEDIA_TYPE)
+
+
+def not_found(path: str) -> Response:
+    """Return the answer for a path that is none of the API's."""
+    return problem(
+        404, "not-found", "Not found", f"there is nothing at {shorten(path)}; docs/http-api.md has the paths"
+    )
+
+
+def from_error(error: Exception) -> Response:
+    """Return the answer for an error. A bug of this node is logged whole; the client gets a reference to the log."""
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        error = DiskFull("the disk of this node is full; ask another node, or free some")
+    for kind, status, name, title in _KINDS:
+        if isinstance(error, kind):
+            detail = _detail(error) or title
+            response = problem(status, name, title, detail, **_members(error))
+            _add_headers(error, response)
+            return response
+    reference = secrets.token_hex(4)
+    log.exception("a request failed", reference=reference)
+    return problem(500, "internal", "An error of this node", f"the node's log has more under {reference}")
+
+
+def _detail(error: Exception) -> str:
+    """Say what is wrong; values are quoted as the client wrote them, in JSON."""
+    if isinstance(error, InvalidValue | InvalidSpec):
+        return f"{error.field}: {shorten(_json(error.value), quoted=True)} is not valid; {error.expected}"
+    return str(error)
+
+
+def _json(value: object) -> str:
+    """Return a value as JSON, with everything that is not printable spelt out."""
+    text = msgspec.json.encode(value, enc_hook=str).decode()
+    return "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in text)
+
+
+def _members(error: Exception) -> dict[str, Any]:
+    if isinstance(error, InvalidValue | InvalidSpec):
+        value: object = error.value
+        if not (value is None or isinstance(value, bool | int | float)):
+            text = value if isinstance(value, str) else _json(value)
+            value = shorten(text, quoted=True)
+        return {"field": error.field, "value": value, "expected": error.expected}
+    if isinstance(error, PeerRefused | PeerUnreachable):
+        return {"node": error.node}
+    if isinstance(error, WouldWait):
+        return {"warnings": list(map(str, error.warnings)), "warning_codes": list(map(code_of, error.warnings))}
+    return {}
+
+
+def _add_headers(error: Exception, response: Response) -> None:
+    if isinstance(error, BadToken):
+        response.headers["www-authenticate"] = 'Bearer realm="fofoca"'
+    elif isinstance(error, Busy | LedgerAway | Overloaded | PeerUnreachable):
+        response.headers["retry-after"] = "1"
+    elif isinstance(error, MethodNotAllowed):
+        response.headers["allow"] = ", ".join(error.allowed)

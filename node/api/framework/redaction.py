@@ -1,0 +1,70 @@
+"""Hides other users' job ids from the reasons that users see.
+
+The scheduler's reasons name the job that a task gave way to, which operators want to know. Other callers see that
+number only if the job is their own and of this home: an id would tell them that the job exists.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+import msgspec
+
+from node.api.framework.request import RequestContext
+from scheduler.model.condition import OWN_NEED
+from scheduler.model.errors import UnknownJob
+
+_TEXTS = ("reason", "why", "summary", "text")
+_PARTS = ("tasks", "listed", "previous", "last_failure", "reasons")
+_NAMED = re.compile(r"\b(for|past) job (\d+)")
+_Document = TypeVar("_Document", bound=msgspec.Struct)
+
+
+def for_caller(context: RequestContext, document: _Document) -> _Document:
+    """Return a document whose reasons name only jobs that the caller may know of."""
+    if context.principal.operator:
+        return document
+
+    def is_own(job: int) -> bool:
+        try:
+            return context.services.jobs.machine.job(job, 0, 0).owner == context.principal.name
+        except UnknownJob:
+            return False
+
+    seen: _Document = _seen(document, is_own)
+    return seen
+
+
+def _seen(part: Any, is_own: Callable[[int], bool]) -> Any:
+    if isinstance(part, msgspec.Struct):
+        changes = dict(_changes({name: getattr(part, name, None) for name in FIELDS}, is_own))
+        return msgspec.structs.replace(part, **changes) if changes else part
+    if isinstance(part, dict):
+        return part | dict(_changes(part, is_own))
+    if isinstance(part, list | tuple):
+        items = [_seen(each, is_own) for each in part]
+        return part if all(map(_is_same, items, part)) else type(part)(items)
+    return part
+
+
+FIELDS = (*_TEXTS, *_PARTS, "frozen_for")
+
+
+def _is_same(new: object, old: object) -> bool:
+    return new is old
+
+
+def _changes(fields: dict[str, Any], is_own: Callable[[int], bool]) -> Iterator[tuple[str, Any]]:
+    """Yield the fields that have to change, with their new values."""
+    for name, value in fields.items():
+        if name == "frozen_for" and value not in (None, OWN_NEED) and not is_own(value):
+            yield name, None
+        elif name in _TEXTS and isinstance(value, str) and " job " in value:
+            yield (
+                name,
+                _NAMED.sub(lambda match: match[0] if is_own(int(match[2])) else f"{match[1]} another job", value),
+            )
+        elif name in _PARTS and value and (seen := _seen(value, is_own)) is not value:
+            yield name, seen

@@ -1,0 +1,205 @@
+"""One request as the function sees it that answers it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
+
+import trio
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from node.api.framework import problems
+from node.api.framework.http_server import WHOLE_BODY
+from node.api.framework.parameters import Parameter
+from node.api.framework.services import Services
+from node.base.errors import InvalidValue, NotPermitted, TooLarge
+from node.base.security.tokens import Principal, check_user_name
+from scheduler.model.notice import Notice, NoticeKind, phrase
+from scheduler.model.ranges import Ranges
+from scheduler.text_encoding import BadText, check_json_depth, decode_text
+from scheduler.views import JobView
+
+FORWARDED = "fofoca.forwarded"
+WAIT_S_MAX = 60.0
+
+
+@dataclass(slots=True)
+class RequestContext:
+    """A request whose caller is known. `forwarded`: another node sent it on the caller's behalf.
+
+    `parameters`: the query parameters that its route declares. `job`, `tasks`: which job it is about, and which of its
+    tasks, () for all; known to what answers at the job's home. `headers`, `missing`: what goes beside the answer, and
+    the nodes that did not tell their part of it.
+    """
+
+    services: Services
+    request: Request
+    principal: Principal
+    forwarded: bool
+    parameters: Sequence[Parameter]
+    job: JobView = field(init=False)
+    tasks: Ranges = ()
+    headers: dict[str, str] = field(default_factory=dict)
+    missing: list[str] = field(default_factory=list)
+    content: bytes | None = None
+    """The body, once it was read."""
+
+    async def body(self) -> bytes:
+        """Return the whole body as UTF-8, also if a Windows editor or shell wrote it in another encoding.
+
+        Raises InvalidValue, TooLarge, or TooSlowError when it does not come in time.
+        """
+        if self.content is not None:
+            return self.content
+        bounds = self.services.bounds
+        content = await read_body(self.request, bounds.body_bytes_max, bounds.stall_timeout_s)
+        if not content[:1] < b"\x80" or b"\0" in content[:2]:
+            try:
+                content = decode_text(content).encode()
+            except BadText as error:
+                raise InvalidValue("body", repr(content[:20]), f"expected JSON in UTF-8: it {error}") from None
+        try:
+            check_json_depth(content)
+        except BadText as error:
+            raise InvalidValue("body", repr(content[:20]), f"expected JSON with less nesting: it {error}") from None
+        self.content = content
+        return content
+
+    def stream(self, bytes_max: int) -> AsyncIterator[bytes]:
+        """Yield the body as it comes. Raises TooLarge, or TooSlowError when a piece does not come in time."""
+        return stream_body(self.request, bytes_max, self.services.bounds.stall_timeout_s)
+
+    def text(self, name: str) -> str:
+        """Return a query parameter: a text, "" where it is left out, or one of its values."""
+        declared, text = self._declared(name), self.request.query_params.get(name)
+        return text or "" if declared.values == "string" else declared.choice(text)
+
+    def flag(self, name: str) -> bool:
+        """Whether a query parameter that says no by default says yes."""
+        return self.text(name) in ("1", "yes")
+
+    def integer(self, name: str) -> int:
+        """Return a query parameter as a whole number within its bounds."""
+        return self._declared(name).integer(self.request.query_params.get(name))
+
+    def seconds(self, name: str) -> float | None:
+        """Return a query parameter as seconds within its bounds; None where it is left out."""
+        return self._declared(name).seconds(self.request.query_params.get(name))
+
+    def wait_s(self) -> float:
+        """Return how long the caller wants to wait; more than the bound counts as the bound."""
+        return min(self.seconds("wait_s") or 0.0, WAIT_S_MAX)
+
+    def owner_listed(self, *, sees_all: bool = False) -> str | None:
+        """Return whose things a list is of, by the parameter `owner`: "" for everybody's, None where the caller may
+        see none of them. Operators see all, and with `sees_all` this caller does."""
+        owner, me = self.text("owner"), self.principal
+        if owner:
+            check_user_name(owner)
+        return owner if me.operator or sees_all else me.name if owner in ("", me.name) else None
+
+    def owner_named(self) -> str:
+        """Return the owner of the object in the path: the `owner` parameter, or by default the caller.
+
+        Raises NotPermitted if a user who is not an operator names somebody else.
+        """
+        owner = self.text("owner") or self.principal.name
+        if owner != self.principal.name:
+            check_user_name(owner)
+            if not self.principal.operator:
+                raise NotPermitted(f"only operators may act on behalf of {owner}; omit the owner to act as yourself")
+        return owner
+
+    def is_given(self, name: str) -> bool:
+        """Return whether the request has a value for this query parameter."""
+        return bool(self.request.query_params.get(name))
+
+    def refuse(self, *names: str, because: str) -> None:
+        """Raise InvalidValue if the request has one of these query parameters, which could have no effect."""
+        for name in filter(self.is_given, names):
+            raise InvalidValue(name, self.request.query_params[name], f"omit it, because {because}")
+
+    def declares(self, name: str) -> bool:
+        return any(each.name == name for each in self.parameters)
+
+    def _declared(self, name: str) -> Parameter:
+        return next(each for each in self.parameters if each.name == name)
+
+    def path(self, name: str) -> str:
+        return str(self.request.path_params[name])
+
+    def tell(self, kind: NoticeKind, text: str) -> None:
+        """Record an event about what the caller has changed."""
+        self.services.events.own.tell([Notice(kind, phrase(text), by=self.principal.name)])
+
+
+class SealedEndpoint(ABC):
+    """The ASGI application of a POST without a token: its body is sealed, and the seal identifies the sender."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request. Every error leaves as a problem document."""
+        try:
+            response = await self._posted(Request(scope, receive))
+        except ClientDisconnect:
+            return
+        except Exception as error:  # noqa: BLE001 (from_error logs what it can't name)
+            response = problems.from_error(error)
+        await response(scope, receive, send)
+
+    async def _posted(self, request: Request) -> Response:
+        if request.method != "POST":
+            raise problems.MethodNotAllowed(request.method[:20], ["POST"])
+        return await self._answer(request)
+
+    @abstractmethod
+    async def _answer(self, request: Request) -> Response:
+        """Carry out what came."""
+
+
+async def read_body(request: Request, bytes_max: int, timeout_s: float) -> bytes:
+    """Return a request's whole body; TooLarge, or TooSlowError when all of it does not come in time."""
+    whole = request.scope.get(WHOLE_BODY)
+    if isinstance(whole, bytes) and len(whole) <= bytes_max:
+        return whole
+    _check_declared(request, bytes_max)
+    body, more = bytearray(), True
+    with trio.fail_after(timeout_s):
+        while more:
+            piece, more = await _piece(request)
+            body += piece
+            if len(body) > bytes_max:
+                raise TooLarge(f"the body may have {bytes_max:,} bytes")
+    return bytes(body)
+
+
+async def stream_body(request: Request, bytes_max: int, stall_timeout_s: float) -> AsyncIterator[bytes]:
+    """Yield a request's body as it comes, without ever holding more than a piece of it."""
+    _check_declared(request, bytes_max)
+    size, more = 0, True
+    while more:
+        with trio.fail_after(stall_timeout_s):
+            piece, more = await _piece(request)
+        size += len(piece)
+        if size > bytes_max:
+            raise TooLarge(f"the body may have {bytes_max:,} bytes")
+        if piece:
+            yield piece
+
+
+def _check_declared(request: Request, bytes_max: int) -> None:
+    declared = request.headers.get("content-length", "0")[:20]
+    if declared.isdigit() and int(declared) > bytes_max:
+        raise TooLarge(f"the body may have {bytes_max:,} bytes, not {int(declared):,}")
+
+
+async def _piece(request: Request) -> tuple[bytes, bool]:
+    message = await request.receive()
+    if message["type"] == "http.disconnect":
+        raise ClientDisconnect
+    return message.get("body", b""), message.get("more_body", False)

@@ -1,0 +1,206 @@
+"""Declares the API's requests, each once: above the function that answers it.
+
+`@route("GET /v1/queue", ...)` has the path and the query parameters. The function's signature says which body it takes
+and what it answers with; its text is for the description of the API (openapi.py). `@call` does the same for what other
+nodes ask on a caller's behalf.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any, NamedTuple, TypeVar, get_type_hints
+
+import msgspec
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from node.api.framework import http_caching, parameters, problems
+from node.api.framework.parameters import Parameter
+from node.api.framework.request import FORWARDED, RequestContext
+from node.api.framework.services import Services
+from node.api.schema.job_schema import decode
+from node.base.errors import BadToken, NotPermitted
+from node.base.security.tokens import Role
+
+READS = ("GET", "HEAD")
+BYTES = "application/octet-stream"
+MISSING_HEADER = "x-fofoca-missing"
+MISSING = ("X-Fofoca-Missing",)
+PAGED = (*MISSING, "X-Next-After")
+
+Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])
+Answering = Callable[[], Awaitable[Any]]
+Place = Callable[[RequestContext, Answering], Awaitable[Any]]
+
+
+class Answer(NamedTuple):
+    """One possible answer to a request. `kind`: its type, several possible types, or a media type."""
+
+    kind: Any
+    status: int = 200
+
+
+@dataclass(frozen=True, kw_only=True)
+class Route:
+    """One request. `at`: finds the node that answers it; None: any does.
+
+    `answers`, `takes`: the types of what its function writes and reads by itself, which no signature has; a text is the
+    media type of raw bytes. `headers`: those of its answers. `operators`, `admins`: what only they may do by it.
+    `door`: whether tokens of role door may use it.
+    """
+
+    handler: Callable[..., Awaitable[Any]]
+    parameters: tuple[Parameter, ...]
+    at: Place | None
+    status: int
+    answers: tuple[Answer, ...]
+    takes: Any
+    headers: tuple[str, ...]
+    operators: str
+    admins: str
+    door: bool
+
+    @cached_property
+    def types(self) -> Mapping[str, Any]:
+        return get_type_hints(self.handler)
+
+    @cached_property
+    def _decode(self) -> Callable[[bytes], Any]:
+        return msgspec.json.Decoder(self.types["body"]).decode
+
+    @property
+    def optional(self) -> bool:
+        return bool(self.handler.__defaults__)
+
+    async def answer(self, context: RequestContext) -> Response:
+        """Answer a request, here or where that has to be."""
+        answer = partial(self.handler, context)
+        # What another node may have to answer goes there with its body.
+        moves = self.at is not None and context.request.method not in READS
+        content = await context.body() if "body" in self.types or moves else b""
+        if "body" in self.types and (content or not self.optional):
+            answer = partial(answer, decode(self._decode, content, self.types["body"]))
+        told = await (answer() if self.at is None else self.at(context, answer))
+        if not isinstance(told, Response):
+            told = Response(msgspec.json.encode(told), status_code=self.status, media_type="application/json")
+        told.headers.update(context.headers)
+        if context.missing:
+            told.headers[MISSING_HEADER] = ",".join(sorted(set(context.missing)))
+        return told
+
+
+ROUTES: dict[str, dict[str, Route]] = {}
+"""Each path with its methods."""
+
+
+def route(
+    request: str,
+    *known: Parameter,
+    at: Place | None = None,
+    status: int = 200,
+    answers: tuple[Answer, ...] = (),
+    takes: Any = None,
+    headers: tuple[str, ...] = (),
+    operators: str = "",
+    admins: str = "",
+    door: bool = False,
+) -> Callable[[Handler], Handler]:
+    """Declare the function below as what answers `METHOD /PATH`; `known`: its query parameters. See Route."""
+    method, _, path = request.partition(" ")
+
+    def declare(handler: Handler) -> Handler:
+        ROUTES.setdefault(path, {})[method] = Route(
+            handler=handler, parameters=known, at=at, status=status, answers=answers, takes=takes, headers=headers,
+            operators=operators, admins=admins, door=door,
+        )  # fmt: skip
+        return handler
+
+    return declare
+
+
+Receiver = Callable[[Services, bytes], Awaitable[bytes]]
+CALLS: dict[str, Receiver] = {}
+"""The calls of other nodes that the API answers."""
+
+
+def call(method: str) -> Callable[[Receiver], Receiver]:
+    """Declare the function below as what answers another node's call, from payload to payload."""
+    return partial(CALLS.setdefault, method)
+
+
+class Resource:
+    """The ASGI application of one path: its methods, with the checks that all of them need."""
+
+    def __init__(self, services: Services, routes: Mapping[str, Route]) -> None:
+        self._services = services
+        self._routes = routes
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request. Every error leaves as a problem document."""
+        if scope["method"] == "OPTIONS":
+            await Response(status_code=204, headers={"allow": ", ".join(self._allowed)})(scope, receive, send)
+            return
+        try:
+            route = self._route(scope["method"])
+            context = self._context(Request(scope, receive), route)
+            # A request that changes something is never cancelled half-way.
+            with self._while_good(context.request) if scope["method"] in READS else nullcontext():
+                response = await self._answer(route, context)
+        except ClientDisconnect:
+            return
+        except Exception as error:  # noqa: BLE001 (from_error logs what it can't name)
+            response = problems.from_error(error)
+            await response(scope, receive, send)
+            return
+        with suppress(BadToken), self._while_good(context.request):
+            await response(scope, receive, send)
+
+    def _while_good(self, request: Request) -> AbstractContextManager[None]:
+        """Cancel a request that waits for news, or streams them, when its token is revoked."""
+        return self._services.authenticator.while_good(request.headers)
+
+    async def _answer(self, route: Route, context: RequestContext) -> Response:
+        method, given = context.request.method, context.request.query_params
+        unknown = parameters.unknown(given, route.parameters)
+        if unknown and method not in READS:
+            raise parameters.refusal(unknown[0], given[unknown[0]], route.parameters)
+        parameters.check(given.multi_items(), route.parameters)
+        if parameters.OF_USER in route.parameters:
+            context.owner_named()
+        response = await route.answer(context)
+        if unknown:
+            response.headers[parameters.UNKNOWN_HEADER] = parameters.as_header(unknown)
+        if method == "GET" and response.status_code == 200 and not context.forwarded:
+            return await http_caching.spare(context.request, response)
+        return response
+
+    def _route(self, method: str) -> Route:
+        route = self._routes.get("GET" if method == "HEAD" else method)
+        if route is None:
+            raise problems.MethodNotAllowed(method[:20], self._allowed)
+        return route
+
+    @property
+    def _allowed(self) -> list[str]:
+        return sorted([*self._routes, "OPTIONS", *(["HEAD"] if "GET" in self._routes else [])])
+
+    def _context(self, request: Request, route: Route) -> RequestContext:
+        query, known = request.scope["query_string"], route.parameters
+        request.scope["query_string"] = parameters.with_moments(query, known, time.time())
+        principal = request.scope.get(FORWARDED)
+        forwarded = principal is not None
+        if principal is None:
+            principal = self._services.authenticator.principal(request.headers, request.scope.get("state") or {})
+        self._services.authenticator.check_not_suspended(principal)
+        if principal.role is Role.DOOR and not route.door:
+            raise NotPermitted("tokens of role door open the request door alone")
+        if route.operators and not principal.operator:
+            raise NotPermitted(f"only operators may {route.operators}")
+        if route.admins and not principal.admin:
+            raise NotPermitted(f"only administrators may {route.admins}")
+        return RequestContext(self._services, request, principal, forwarded, known)

@@ -1,0 +1,172 @@
+"""Listens for users and other nodes: on a TCP address, also with TLS, and on the local socket.
+
+Owns the sockets and the bounds of a connection: how many there are, and how long a client may stall. The local socket
+has its own number of connections, so that strangers who use up the TCP ones can't lock the operator out.
+node/api/framework/http_server.py answers the requests on them.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import struct
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+
+import msgspec
+import trio
+
+from node.api.framework import tls
+from node.api.framework.auth import ACCOUNT, LOCAL_UID
+from node.api.framework.http_server import HttpServer, Load
+from node.api.framework.rpc import FIRST_LINE
+from node.base import logs
+from node.base.host.accounts import Accounts
+from node.base.http.connections import Connections
+from node.base.http.streams import BufferedStream
+
+LOCAL_CONNECTIONS_MAX = 256
+KEEP_ALIVE_S = 15.0
+GRACE_S = 3.0
+CONNECT_S = 1.0
+BACKLOG = 1_024
+PEER = struct.Struct("iII")
+"""pid, uid and gid, as SO_PEERCRED gives them: unix(7)."""
+CALLS = f"{FIRST_LINE}\r\n".encode("ascii")
+
+Calls = Callable[[BufferedStream, Callable[[], AbstractContextManager[object]]], Awaitable[None]]
+"""A function that serves a connection on which another node makes calls (`rpc.serve_calls`)."""
+
+log = logs.get("api")
+
+
+class Listening(msgspec.Struct, frozen=True, kw_only=True):
+    """Where to listen, and the bounds of a connection. `tls`: for users on the TCP port; None: plain HTTP."""
+
+    host: str
+    port: int
+    socket_path: Path
+    users_socket: Path | None = None
+    """For the users of this host, which `accounts` knows."""
+    accounts: Accounts | None = None
+    connections_max: int = 1_000
+    stall_timeout_s: float = 30.0
+    tls: ssl.SSLContext | None = None
+
+
+async def serve(
+    load: Load, calls: Calls, where: Listening, *, task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED
+) -> None:
+    """Serve until cancelled, and then let requests under way end for a moment; tells the bound TCP port.
+
+    Connections that other nodes begin with a call go to `calls`, all others to the application.
+
+    OSError if an address can't be bound.
+    """
+    tcp = await _open_tcp(where.host, where.port)
+    local = [open_local_socket(where.socket_path)]
+    if where.users_socket is not None and not _is_served(where.users_socket):
+        local.append(open_local_socket(where.users_socket, for_all=True))
+    own = {path: path.stat().st_ino for path in (where.socket_path, where.users_socket)[: len(local)] if path}
+    server = _Server(load, calls, where)
+    slots = [trio.Semaphore(where.connections_max)] * len(tcp)  # one for all
+    slots += [trio.Semaphore(LOCAL_CONNECTIONS_MAX) for _ in local]
+    try:
+        async with server.connections.taken(zip([*tcp, *local], slots, strict=True)):
+            task_status.started(tcp[0].socket.getsockname()[1])
+    finally:
+        for path, inode in own.items():
+            with suppress(FileNotFoundError):
+                if path.stat().st_ino == inode:  # else another agent has taken the place
+                    path.unlink()
+        for listener in (*tcp, *local):
+            listener.socket.close()
+
+
+async def _open_tcp(host: str, port: int) -> list[trio.SocketListener]:
+    try:
+        return await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
+    except OSError as error:
+        why = error.strerror or error
+        raise OSError(error.errno, f"the API can't listen on {host}:{port}: {why}") from None
+
+
+def _is_served(path: Path) -> bool:
+    """Whether another agent already listens on the users' socket: taking it over would cut off its users."""
+    with socket.socket(socket.AF_UNIX) as asking:
+        asking.settimeout(CONNECT_S)
+        try:
+            asking.connect(str(path))
+        except (FileNotFoundError, ConnectionRefusedError):
+            return False
+        except TimeoutError:
+            pass  # it has much to do
+    log.warning("another agent serves this host's users, so this one does not; host.socket may name a place", path=path)
+    return True
+
+
+def open_local_socket(path: Path, *, for_all: bool = False) -> trio.SocketListener:
+    """Listen on a unix socket for this user only, or for everybody. A socket left by an earlier agent is replaced."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if for_all:
+        path.parent.chmod(0o755)
+    fresh = path.with_name(path.name + "~")
+    fresh.unlink(missing_ok=True)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    listener.bind(str(fresh))
+    # The socket gets its name only after its mode is set.
+    fresh.chmod(0o666 if for_all else 0o600)
+    listener.listen(BACKLOG)
+    fresh.rename(path)
+    return trio.SocketListener(trio.socket.from_stdlib_socket(listener))
+
+
+class _Server:
+    def __init__(self, load: Load, calls: Calls, where: Listening) -> None:
+        self._tls = where.tls
+        self._accounts = where.accounts
+        self._http = HttpServer(load, where.stall_timeout_s)
+        self._calls = calls
+        self.connections = Connections(self._serve, KEEP_ALIVE_S, GRACE_S, log)
+
+    async def _caller(self, connection: trio.socket.SocketType) -> dict[str, object]:
+        """Return the account of a local caller, as the kernel tells it; nothing for a connection over the network."""
+        if self._accounts is None or connection.family != socket.AF_UNIX:
+            return {}
+        _, uid, _ = PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER.size))
+        return {LOCAL_UID: uid, ACCOUNT: await trio.to_thread.run_sync(self._accounts.find, uid)}
+
+    async def _serve(self, socket_stream: trio.SocketStream) -> None:
+        stream = BufferedStream(socket_stream)
+        idle = self.connections.while_idle
+        try:
+            with idle():
+                await stream.more()
+            if stream.buffer.startswith(CALLS):
+                await self._calls(stream, idle)
+            elif stream.buffer and (wished := await self._wished(stream)) is not None:
+                state = await self._caller(socket_stream.socket)
+                await self._http.serve(wished, _address(socket_stream.socket), state, idle)
+        except ImportError as error:
+            log.error("can't answer: its program has changed since this agent was started; restart it", why=str(error))
+        except Exception as error:  # noqa: BLE001 (one client's nonsense must not end the others' connections)
+            log.debug("a connection broke", why=repr(error))
+
+    async def _wished(self, stream: BufferedStream) -> BufferedStream | None:
+        """Return the stream to speak over, with TLS if there is a certificate. None: a client without TLS was
+        refused."""
+        if self._tls is None or stream.below.socket.family == socket.AF_UNIX:
+            return stream
+        if not stream.buffer.startswith(tls.HANDSHAKE[: len(stream.buffer)]):
+            await stream.below.send_all(tls.PLAIN_REFUSED)
+            return None
+        return BufferedStream(stream.below, await tls.opened(self._tls, stream.below, bytes(stream.buffer)))
+
+
+def _address(connection: trio.socket.SocketType) -> tuple[str, int] | None:
+    """Return where a connection comes from; None for a local one."""
+    if connection.family == socket.AF_UNIX:
+        return None
+    host, port, *_ = connection.getpeername()
+    return host, port

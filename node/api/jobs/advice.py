@@ -1,0 +1,99 @@
+"""Resource advice for running jobs: what they ask for, what they really needed, and what to ask for instead.
+
+Every node knows its own tasks only, so the node that gets the request asks the others. A job needs what its hungriest
+task needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from node.api.framework.forward import from_all
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import MISSING, route
+from scheduler.executor.learning import TaskNeed
+
+KNOWN_S_MIN = 3600.0
+HEADROOM = 1.2
+CPU_STEP_MILLI, MEMORY_STEP_BYTES = 50, 16 << 20
+
+
+class AdviceDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """Of one job. `needs_...`: the most that a task of it used in some minutes since `known_s`; `ask_...`: what to ask
+    for instead, null as long as less than an hour is known. `memory_limit_bytes`: what its tasks can have at most.
+    `service`: whose instance it is."""
+
+    job: int
+    name: str
+    owner: str
+    kind: str
+    service: str = ""
+    tasks: int = 1
+    known_s: float = 0.0
+    cpu_milli: int
+    memory_bytes: int
+    memory_limit_bytes: int
+    needs_cpu_milli: int
+    needs_memory_bytes: int
+    ask_cpu_milli: int | None = None
+    ask_memory_bytes: int | None = None
+
+
+@route("GET /v1/advice", headers=MISSING)
+async def show(context: RequestContext) -> list[AdviceDocument]:
+    """Say what running jobs ask for and need. Users get their own."""
+    principal = context.principal
+    own = [
+        _of_task(each)
+        for each in context.services.jobs.machine.needs()
+        if principal.operator or principal.name == each.allocation.owner
+    ]
+    return own if context.forwarded else advised([*own, *await from_all(context, AdviceDocument)])
+
+
+def advised(rows: Iterable[AdviceDocument]) -> list[AdviceDocument]:
+    """Join the tasks of each job, and say what it should ask for."""
+    jobs: dict[int, AdviceDocument] = {}
+    for row in rows:
+        known = jobs.get(row.job)
+        if known is not None:
+            row = msgspec.structs.replace(
+                row,
+                tasks=known.tasks + row.tasks,
+                known_s=max(known.known_s, row.known_s),
+                needs_cpu_milli=max(known.needs_cpu_milli, row.needs_cpu_milli),
+                needs_memory_bytes=max(known.needs_memory_bytes, row.needs_memory_bytes),
+            )
+        jobs[row.job] = row
+    return [_with_advice(jobs[job]) for job in sorted(jobs)]
+
+
+def _of_task(need: TaskNeed) -> AdviceDocument:
+    allocation, spec = need.allocation, need.allocation.spec
+    return AdviceDocument(
+        job=allocation.id.job,
+        name=spec.name,
+        owner=allocation.owner,
+        kind=spec.kind.value,
+        service=spec.service.name if spec.service is not None else "",
+        known_s=need.known_s,
+        cpu_milli=spec.request.cpu_milli,
+        memory_bytes=spec.request.memory_bytes,
+        memory_limit_bytes=spec.limit.memory_bytes or spec.request.memory_bytes,
+        needs_cpu_milli=need.most.cpu_milli,
+        needs_memory_bytes=need.most.memory_bytes,
+    )
+
+
+def _with_advice(row: AdviceDocument) -> AdviceDocument:
+    if row.known_s < KNOWN_S_MIN:
+        return row
+    cpu = _rounded_up(row.needs_cpu_milli * HEADROOM, CPU_STEP_MILLI)
+    memory = _rounded_up(row.needs_memory_bytes * HEADROOM, MEMORY_STEP_BYTES)
+    return msgspec.structs.replace(row, ask_cpu_milli=cpu, ask_memory_bytes=memory)
+
+
+def _rounded_up(amount: float, step: int) -> int:
+    return max(1, -(-int(amount) // step)) * step

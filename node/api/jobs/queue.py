@@ -1,0 +1,68 @@
+"""The queue of waiting jobs as its leader has it, and forecasts for jobs that are not submitted."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import trio
+from starlette.responses import Response
+
+from node.api.framework.forward import at_leader
+from node.api.framework.parameters import YES, Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import Answer, route
+from node.api.jobs.job_list import asked_of
+from node.api.schema import render
+from node.api.schema.documents import ForecastDocument, QueueDocument, WaitingDocument
+from node.api.schema.job_schema import body_field
+from node.api.schema.render import shown
+from node.base.errors import InvalidValue
+from scheduler.model.errors import InvalidSpec
+from scheduler.model.job import JobSpec
+from scheduler.views import WaitingView
+
+SHOWN, SHOWN_MAX = 1_000, 10_000
+
+
+@route(
+    "GET /v1/queue",
+    Parameter("count", "integer", "so many rows at most", SHOWN_MAX, 0, SHOWN),
+    Parameter("asked", YES, "with what each job asks for"),
+    answers=(Answer(QueueDocument),),
+)
+async def show(context: RequestContext) -> Any:
+    """Show the queue, or the caller's jobs in it, from whichever node leads."""
+    count = context.integer("count")
+
+    async def answer() -> QueueDocument:
+        principal, machine, now = context.principal, context.services.jobs.machine, trio.current_time()
+        shown = [_row(each) for each in machine.waiting(now, None if principal.operator else principal.name, count)]
+        waiting = machine.queue_length(now).known
+        return QueueDocument(leader=context.services.node, waiting=waiting, jobs=shown)
+
+    told = await at_leader(context, answer)
+    if context.forwarded or not context.flag("asked") or (isinstance(told, Response) and told.status_code != 200):
+        return told
+    queue = msgspec.json.decode(told.body if isinstance(told, Response) else msgspec.json.encode(told))
+    # The leader does not know what the jobs asked for, and their homes do.
+    asked = await asked_of(context, {row["job"]: row["home"] for row in queue["jobs"]})
+    return {**queue, "jobs": [{**row, "asked": asked.get(row["job"])} for row in queue["jobs"]]}
+
+
+def _row(each: WaitingView) -> WaitingDocument:
+    position = each.position + 1 if each.position >= 0 else None
+    start_in_s = None if each.start_in_s is None else round(each.start_in_s, 3)
+    return shown(WaitingDocument, each, position=position, waiting_s=round(each.waiting_s, 3), start_in_s=start_in_s)
+
+
+async def forecast(context: RequestContext, work: JobSpec | list[JobSpec]) -> Response:
+    """Answer a submission that only asks what would become of it."""
+    if not isinstance(work, JobSpec):
+        raise InvalidValue("test_only", "a list", "expected one job")
+    try:
+        estimate = await context.services.jobs.forecast(context.principal.name, work)
+    except InvalidSpec as error:
+        raise InvalidValue(body_field(error.field), error.value, error.expected) from None
+    document = shown(ForecastDocument, estimate, summary=estimate.why.summary, reasons=render.reasons(estimate.why))
+    return Response(msgspec.json.encode(document), media_type="application/json")

@@ -1,0 +1,115 @@
+"""Updates a live job (PATCH): other limits and checks for its running tasks and for later ones.
+
+The rows of scheduler/model/options.py that are `live` may be changed, and the form of the request follows from them.
+Fields that are left out stay as they are.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, get_args
+
+import msgspec
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from node.api.framework.forward import at_home
+from node.api.framework.parameters import TASKS, Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import route
+from node.api.schema.documents import TasksChangedDocument
+from node.api.schema.job_schema import JobBody, body_field, decode, job_spec
+from node.api.schema.partial_spec import changed_spec
+from node.api.schema.resized_script import resized
+from node.api.schema.syntax import TASK_INDEX_MAX
+from node.base.errors import InvalidValue, NotPermitted
+from scheduler.model.errors import InvalidSpec, NotPossible
+from scheduler.model.events import UpdateJob
+from scheduler.model.job import JobSpec
+from scheduler.model.options import OPTIONS
+
+WAIT_S = 20.0
+"""How long the home may take: twice the time for which nodes may be silent."""
+_LIVE = frozenset(option.field for option in OPTIONS if option.live)
+_PARTS = ("limit", "limits", "life", "queueing", "gang", "script")
+_NULLABLE = ("time_limit_s", "health")
+"""Fields where null means none. For others it means no change."""
+_NO_DEPENDENCIES = {"after": (), "after_any": False, "singleton": False}
+"""These fields are replaced together."""
+
+
+def _live(kind: type[msgspec.Struct], name: str, above: str = "") -> type[msgspec.Struct]:
+    """Return a struct with only the fields that may change, all of them optional."""
+    fields: list[tuple[str, Any, Any]] = []
+    for field in msgspec.structs.fields(kind):
+        path = above + field.name
+        if path in _LIVE:
+            fields.append((field.name, field.type | None | UnsetType, UNSET))
+        elif any(each.startswith(f"{path}.") for each in _LIVE):
+            part, *_ = get_args(field.type) or (field.type,)  # a job may lack it
+            fields.append((field.name, _live(part, f"{field.name.title()}Change", f"{path}.") | UnsetType, UNSET))
+    if not above:
+        fields.append(("at_once", int | None | UnsetType, UNSET))
+    return msgspec.defstruct(name, fields, frozen=True, kw_only=True, forbid_unknown_fields=True)
+
+
+UpdateBody = _live(JobBody, "UpdateBody")
+"""The body of PATCH /v1/jobs/ID. `at_once`: how many tasks of an array may run at a time, 0 for any number."""
+_decode = msgspec.json.Decoder(UpdateBody).decode
+
+
+@route(
+    "PATCH /v1/jobs/{id}",
+    TASKS,
+    Parameter("task", "integer", "change one running task alone, until it ends", TASK_INDEX_MAX),
+    at=partial(at_home, wait_s=WAIT_S),
+    takes=UpdateBody,
+)
+async def update_job(context: RequestContext) -> TasksChangedDocument:
+    """Change limits while it runs; with `tasks`, those of these alone."""
+    change, former, job_id = decode(_decode, await context.body(), UpdateBody), context.job.spec, context.job.id
+    chosen = context.tasks
+    if "task" in context.request.query_params:  # as nodes of the first release know it
+        if chosen and chosen != ((context.integer("task"),) * 2,):
+            context.refuse("task", because="the request already selects other tasks")
+        chosen = ((context.integer("task"),) * 2,)
+    spec = changed(former, change)
+    if spec.priority > former.priority and not context.principal.operator:
+        raise NotPermitted(f"only operators may raise a job's priority; that of job {job_id} is {former.priority}")
+    timed, caller = getattr(change, "time_limit_s", UNSET) is not UNSET, context.principal
+    try:
+        outcome = await context.services.jobs.update_job(
+            UpdateJob(job_id, spec, chosen, caller.name, timed=timed, operator=caller.operator)
+        )
+    except InvalidSpec as error:
+        raise InvalidValue(body_field(error.field), error.value, error.expected) from None
+    if outcome.refusals:
+        raise NotPossible(f"job {job_id} keeps its limits: {'; '.join(outcome.refusals)}")
+    return TasksChangedDocument(job_id, outcome.tasks)
+
+
+def changed(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
+    """Return the spec with the changes; InvalidValue names a field that is wrong."""
+    named = _without_nulls(msgspec.to_builtins(change))
+    named = {name: value for name, value in named.items() if value != {}}
+    at_once = named.pop("at_once", None)
+    if _NO_DEPENDENCIES.keys() & named.get("queueing", {}):
+        named["queueing"] = _NO_DEPENDENCIES | named["queueing"]
+    if spec.script is not None:
+        spec = resized(spec, named.pop("gang", {}).get("nodes"), named.get("script", {}).get("tasks"))
+    elif "script" in named:
+        raise InvalidValue("script", named["script"], "it is for jobs that have a script")
+    updated = changed_spec(spec, job_spec(msgspec.convert(named, JobBody), ""), named)
+    if at_once is None:
+        return updated
+    if spec.array is None:
+        raise InvalidValue("at_once", at_once, "it is for arrays")
+    return replace(updated, array=replace(spec.array, throttle=at_once))
+
+
+def _without_nulls(named: dict[str, Any]) -> dict[str, Any]:
+    return {
+        name: _without_nulls(value) if name in _PARTS else value
+        for name, value in named.items()
+        if value is not None or name in _NULLABLE
+    }

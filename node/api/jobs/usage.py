@@ -1,0 +1,110 @@
+"""Accounting: resources used by day, account and user, added up over all homes that answer."""
+
+from __future__ import annotations
+
+from datetime import UTC, date, datetime, timedelta
+
+import msgspec
+
+from node.api.framework import node_documents
+from node.api.framework.forward import from_all
+from node.api.framework.parameters import Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import MISSING, route
+from node.base.errors import InvalidValue
+from scheduler.home.usage import UsageTotals
+
+DAYS_DEFAULT = 30
+EPOCH = date(1970, 1, 1)
+
+
+class UsageDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """What attempts used that ended: by day, account and user, or by job. Sums of whole numbers, so they add up."""
+
+    day: str = ""
+    account: str = ""
+    user: str = ""
+    job: int | None = None
+    name: str = ""
+    attempts: int = 0
+    succeeded: int = 0
+    run_ms: int = 0
+    core_ms: int = 0
+    memory_mib_s: int = 0
+    charged_ms: int = 0
+    cpu_ms: int = 0
+
+
+_COUNTERS = UsageTotals.__struct_fields__
+
+
+@route(
+    "GET /v1/usage",
+    Parameter("by", ("day", "job"), "what a row is of"),
+    Parameter("first", "string", "from this day on: 2027-01-31"),
+    Parameter("last", "string", "up to this day"),
+    headers=MISSING,
+)
+async def show(context: RequestContext) -> list[UsageDocument]:
+    """Say who used what: by day, account and user, or with `by=job` by job. Users get their own."""
+    if context.text("by") == "job":
+        context.refuse("first", "last", because="usage by job is not recorded per day")
+    first, last = _day(context, "first", DAYS_DEFAULT), _day(context, "last", 0)
+    own = [*_of_jobs(context)] if context.text("by") == "job" else [*_of_days(context, first, last)]
+    if context.forwarded:
+        return own
+    own += await from_all(context, UsageDocument)
+    states = node_documents.states(context.services)
+    context.missing = [name for name in context.missing if states[name] != "left"]
+    return added_up(own)
+
+
+def added_up(rows: list[UsageDocument]) -> list[UsageDocument]:
+    """Add up the rows of the same day, account, user and job."""
+    sums: dict[tuple[str, str, str, int], UsageDocument] = {}
+    for row in rows:
+        key = (row.day, row.account, row.user, row.job or 0)
+        old = sums.get(key)
+        if old is None:
+            sums[key] = row
+        else:
+            counts = {field: getattr(old, field) + getattr(row, field) for field in _COUNTERS}
+            sums[key] = msgspec.structs.replace(old, **counts)
+    return [sums[key] for key in sorted(sums)]
+
+
+def _of_days(context: RequestContext, first: int, last: int) -> list[UsageDocument]:
+    return [
+        UsageDocument(
+            day=(EPOCH + timedelta(days=row.day)).isoformat(),
+            account=row.account,
+            user=row.user,
+            **msgspec.structs.asdict(row.used),
+        )
+        for row in context.services.jobs.machine.usage()
+        if first <= row.day <= last and _may_see(context, row.user)
+    ]
+
+
+def _of_jobs(context: RequestContext) -> list[UsageDocument]:
+    return [
+        UsageDocument(
+            account=row.account, user=row.user, job=row.job, name=row.name, **msgspec.structs.asdict(row.used)
+        )
+        for row in context.services.jobs.machine.usage_of_jobs()
+        if _may_see(context, row.user)
+    ]
+
+
+def _may_see(context: RequestContext, user: str) -> bool:
+    return context.principal.operator or context.principal.name == user
+
+
+def _day(context: RequestContext, name: str, days_ago: int) -> int:
+    text = context.text(name)
+    if not text:
+        return (datetime.now(UTC).date() - EPOCH).days - days_ago
+    try:
+        return (date.fromisoformat(text) - EPOCH).days
+    except ValueError:
+        raise InvalidValue(name, text, "expected a day such as 2027-01-31") from None

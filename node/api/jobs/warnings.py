@@ -1,0 +1,48 @@
+"""Warnings to users whose job could not start even if there were room.
+
+This node knows most of the reasons. If the job depends on one of another home, it asks that home.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from node.api.framework.forward import home_of, is_there
+from node.api.framework.request import RequestContext
+from node.base.errors import WouldWait
+from scheduler.home.dependencies import DependencyState, JobProgress, evaluate, format_dependency
+from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import JobWarning, WarningCode, code_of
+from scheduler.model.spec.queueing import Dependency
+
+WARNINGS_MAX = 20
+
+
+async def warnings_of(context: RequestContext, work: JobSpec | Sequence[JobSpec]) -> list[str]:
+    """Return the first warnings, of a list each with its job's place; WouldWait if the caller wants none at all."""
+    owner, jobs = context.principal.name, context.services.jobs
+    warnings: list[str] = []
+    for place, spec in enumerate([work] if isinstance(work, JobSpec) else work):
+        said = [*jobs.warnings(owner, spec), *[await _of(context, each) for each in spec.queueing.after]]
+        said.append(context.services.notify_warning(spec))
+        warnings += [
+            each if isinstance(work, JobSpec) else JobWarning(f"[{place}]: {each}", code_of(each))
+            for each in said
+            if each
+        ]
+        if len(warnings) >= WARNINGS_MAX:
+            break
+    if warnings and context.flag("strict"):
+        raise WouldWait(warnings[:WARNINGS_MAX])
+    return warnings[:WARNINGS_MAX]
+
+
+async def _of(context: RequestContext, dependency: Dependency) -> str:
+    """Ask another home whether a job that is to be waited for exists. One that can't be asked gives no warning here."""
+    home = home_of(context.services, dependency.job)
+    if home in (None, context.services.node) or await is_there(context, home, dependency.job):
+        return ""
+    never = evaluate(dependency, JobProgress(known=False), 0.0) is DependencyState.NEVER
+    then = "it can never be met" if never else "it is not waited for"
+    text = f"{format_dependency(dependency)}: there is no such job (any more), so {then}"
+    return JobWarning(text, WarningCode.NEVER_MET if never else WarningCode.NOT_WAITED_FOR)

@@ -1,0 +1,238 @@
+"""Parses a submission's JSON into a JobSpec. Every error names the field, the value and what would be right.
+
+Owns the form of a submission: its fields, their types and small languages. The scheduler checks amounts and bounds when
+it takes the job (InvalidSpec).
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import msgspec.inspect
+
+from node.api.schema.syntax import parse_array, parse_constraints
+from node.base.errors import InvalidValue
+from node.containers.images.errors import ImageError
+from node.containers.images.reference import check_reference
+from scheduler.model.job import JobParts, JobSpec
+from scheduler.model.resources import Resources
+from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
+from scheduler.placement.requirements import with_exclusive_cores
+from scheduler.text_encoding import in_words
+
+JOBS_PER_REQUEST_MAX = 1_000
+
+AUTO_NETWORK = "auto"
+"""The job's home chooses the network (node/api/jobs/job_routes.py)."""
+NETWORKS = ("bridge", "shared", "host", "none", AUTO_NETWORK)
+
+_BODY_FIELDS = {
+    "cpu": "cpu_milli",
+    "memory": "memory_bytes",
+    "limit of cpu": "limit.cpu_milli",
+    "limit of memory": "limit.memory_bytes",
+    "constraint": "constraints",
+}
+
+
+class LimitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What the cgroup enforces; 0 means the request."""
+
+    cpu_milli: int = 0
+    memory_bytes: int = 0
+
+
+class JobBody(JobParts, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The body of POST /v1/jobs: with amounts, arrays and conditions as people write them."""
+
+    argv: tuple[str, ...] = ()
+    name: str = "job"
+    cpu_milli: int = 1_000
+    memory_bytes: int = 256 << 20
+    extra: dict[str, int] = msgspec.field(default_factory=dict)
+    env: dict[str, str] = msgspec.field(default_factory=dict)
+    array: str | None = None
+    constraints: tuple[str, ...] = ()
+    limit: LimitBody = LimitBody()
+    arguments: tuple[str, ...] = ()
+
+
+_decode_any = msgspec.json.Decoder(object).decode
+_decode_one = msgspec.json.Decoder(JobBody).decode
+_decode_many = msgspec.json.Decoder(list[JobBody]).decode
+
+
+def read_submission(body: bytes) -> JobSpec | list[JobSpec]:
+    """Return the job, or the list of jobs, of a request's body; InvalidValue."""
+    # Text that JSON spells without an escape has neither a NUL nor half a surrogate pair in it.
+    escaped = b"\\u" in body
+    if not body.lstrip().startswith(b"["):
+        return job_spec(decode(_decode_one, body), "", escaped)
+    jobs = decode(_decode_many, body)
+    if not 1 <= len(jobs) <= JOBS_PER_REQUEST_MAX:
+        raise InvalidValue("body", f"{len(jobs)} jobs", f"expected 1 to {JOBS_PER_REQUEST_MAX:,} jobs")
+    return [job_spec(job, f"[{index}].", escaped) for index, job in enumerate(jobs)]
+
+
+def decode(decoder: Callable[[bytes], Any], body: bytes, kind: type[msgspec.Struct] = JobBody) -> Any:
+    """Decode JSON; InvalidValue names the field that is wrong, by its path in the body."""
+    try:
+        return decoder(body)
+    except msgspec.ValidationError as error:
+        raise _named(str(error), decode_plain(body), kind) from None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise _no_json(body, error) from None
+
+
+def decode_plain(body: bytes) -> object:
+    """Decode JSON as it is; InvalidValue."""
+    try:
+        return _decode_any(body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise _no_json(body, error) from None
+
+
+def _no_json(body: bytes, error: Exception) -> InvalidValue:
+    return InvalidValue("body", body[:60].decode("utf-8", "replace"), f"expected JSON: {error}")
+
+
+def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
+    """Return the spec of a decoded body; `prefix` goes before the names of fields in errors.
+
+    Texts are looked at only if they may have been `escaped`.
+    """
+    try:
+        _check(job)
+        if escaped:
+            _check_all_texts(job)
+        return JobSpec(
+            name=job.name,
+            argv=job.argv,
+            request=with_exclusive_cores(Resources(job.cpu_milli, job.memory_bytes, with_whole(job.extra)), job.limits),
+            limit=Resources(job.limit.cpu_milli, job.limit.memory_bytes),
+            env=tuple(sorted(job.env.items())),
+            array=parse_array(job.array) if job.array is not None else None,
+            constraints=tuple(each for text in job.constraints for each in parse_constraints(text)),
+            arguments=job.arguments,
+            **{name: getattr(job, name) for name in JobParts.__struct_fields__},
+        )
+    except InvalidValue as error:
+        if not prefix:
+            raise
+        raise InvalidValue(prefix + error.field, error.value, error.expected) from None
+
+
+def with_whole(extra: dict[str, int]) -> tuple[tuple[str, int], ...]:
+    """Return the extra resources, sorted. Two of `gpu/a100` (or `gpu:a100`) also count as two of `gpu`."""
+    if not extra:
+        return ()
+    counts = {name.replace(":", "/"): count for name, count in extra.items()}
+    of_types: Counter[str] = Counter()
+    for name, count in counts.items():
+        of_types[name.partition("/")[0]] += count if "/" in name else 0
+    return tuple(
+        sorted({**counts, **{name: max(n, counts.get(name, 0)) for name, n in of_types.items() if n > 0}}.items())
+    )
+
+
+def body_field(spec_field: str) -> str:
+    """Return the body's name for a field of the spec, as the scheduler names it in a refusal, perhaps of a list."""
+    place, end, field = spec_field.rpartition("].") if spec_field.startswith("[") else ("", "", spec_field)
+    return place + end + _BODY_FIELDS.get(field, field)
+
+
+def _check(job: JobBody) -> None:
+    if job.image:
+        try:
+            check_reference(job.image)
+        except ImageError as error:
+            raise InvalidValue("image", job.image, f"expected NAME[:TAG], a digest or a stack ({error})") from None
+    if job.network not in NETWORKS:
+        raise InvalidValue("network", job.network, f"expected one of {', '.join(NETWORKS)}")
+    for name in job.env:
+        if VARIABLE.fullmatch(name) is None:
+            raise InvalidValue("env", name, f"expected {VARIABLE_EXPECTED}")
+
+
+def _check_all_texts(job: JobBody) -> None:
+    for field, value in msgspec.to_builtins(job).items():
+        _check_texts(field, value)
+
+
+def _check_texts(field: str, value: object) -> None:
+    """Refuse a NUL or half a surrogate pair: JSON can carry them, but arguments, paths and names can't."""
+    if isinstance(value, str):
+        if "\0" in value or not _encodable(value):
+            raise InvalidValue(field, value, "expected texts without NUL characters")
+    elif isinstance(value, dict):
+        for key, each in value.items():
+            _check_texts(field, key)
+            _check_texts(field if field == "env" else f"{field}.{key}", each)
+    elif isinstance(value, list):
+        for each in value:
+            _check_texts(field, each)
+
+
+def _encodable(text: str) -> bool:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+_PATH = re.compile(r"^(.*?)(?: - at `(?:key in )?\$(.*)`)?$", re.DOTALL)
+_UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
+_MISSING = re.compile(r"Object missing required field `(.*)`")
+
+
+def _named(message: str, body: object, kind: type[msgspec.Struct] = JobBody) -> InvalidValue:
+    """Turn a decoder's message into field, value and what would be right."""
+    match = _PATH.match(message)
+    assert match is not None
+    text, path = match[1], (match[2] or "").removeprefix(".")
+    if unknown := _UNKNOWN.match(text):
+        known = ", ".join(_fields_at(path, kind))
+        return InvalidValue(_joined(path, unknown[1]), _value_at(body, _joined(path, unknown[1])), f"known: {known}")
+    if missing := _MISSING.match(text):
+        return InvalidValue(_joined(path, missing[1]), None, "expected this field, it has no default")
+    return InvalidValue(path or "body", _value_at(body, path), in_words(text))
+
+
+def _fields_at(path: str, body: type[msgspec.Struct]) -> tuple[str, ...]:
+    """Return the fields known at a path such as `[3].networking.ports[0]`."""
+    kind: Any = msgspec.inspect.type_info(body)
+    for step in re.findall(r"[^.\[\]]+", path):
+        if isinstance(kind, msgspec.inspect.StructType) and not step.isdigit():
+            kind = next(each.type for each in kind.fields if each.encode_name == step)
+        elif isinstance(kind, msgspec.inspect.ListType | msgspec.inspect.VarTupleType):
+            kind = kind.item_type
+        if isinstance(kind, msgspec.inspect.UnionType):
+            kind = next(each for each in kind.types if not isinstance(each, msgspec.inspect.NoneType))
+    return tuple(each.encode_name for each in kind.fields) if isinstance(kind, msgspec.inspect.StructType) else ()
+
+
+def _joined(path: str, field: str) -> str:
+    return f"{path}.{field}" if path else field
+
+
+def _value_at(body: object, path: str) -> Any:
+    """Return the value at a path such as `[3].limit.cpu_milli`; [...] in the path stands for any item of a table.
+
+    Values in a secret are not shown, because errors end up on screens and in logs.
+    """
+    value = body
+    if "files.secrets" in path or "files.configs" in path:
+        return "(not shown)"
+    for step in re.findall(r"[^.\[\]]+", path):
+        if isinstance(value, list) and step.isdigit() and int(step) < len(value):
+            value = value[int(step)]
+        elif isinstance(value, dict) and step in value:
+            value = value[step]
+        else:
+            break
+    return value

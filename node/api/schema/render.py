@@ -1,0 +1,223 @@
+"""Turns the views of the scheduler and of gossip into the API's documents."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable
+from functools import cache
+from operator import attrgetter
+from typing import Any, TypeVar
+
+import msgspec
+
+from node.api.schema.documents import (
+    AskedDocument,
+    ExplanationDocument,
+    FailureDocument,
+    JobDocument,
+    JobSummaryDocument,
+    PortDocument,
+    PreviousAttemptDocument,
+    ResultDocument,
+    TaskDocument,
+)
+from node.api.schema.syntax import format_array, format_constraint
+from node.base.notation.job_syntax import SUBMIT_LINE
+from node.base.notation.task_ranges import id_of_element
+from node.containers.allocations.slurm_variables import whole_node
+from scheduler.home.dependencies import format_dependency
+from scheduler.home.explain import Explanation, describe_excluded, describe_making_room, describe_quota
+from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
+from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE
+from scheduler.model.spec.script import Script
+from scheduler.model.task import Failure, Result
+from scheduler.placement.diagnosis import AWAY, STARTING
+from scheduler.views import JobSummary, JobView, TaskView
+
+WORDS_MAX, WORD_LENGTH_MAX = 20, 100
+"""How much of a job's command lists show."""
+
+
+Document = TypeVar("Document", bound=msgspec.Struct)
+
+
+def shown(kind: type[Document], view: Any, **told: Any) -> Document:
+    """Return what users see of a view: its fields that are called the same there, and what is `told` besides.
+
+    Lists of very many jobs don't use it: it takes twice as long as naming each field.
+    """
+    names, values = _same(kind, type(view), (*told,))  # type: ignore[arg-type]
+    return kind(**dict(zip(names, values(view), strict=False)), **told)
+
+
+@cache
+def _same(
+    kind: type[msgspec.Struct], view: Hashable, told: tuple[str, ...]
+) -> tuple[tuple[str, ...], Callable[[object], tuple[Any, ...]]]:
+    """Return the fields that both have, and what reads them."""
+    names = tuple(name for name in kind.__struct_fields__ if hasattr(view, name) and name not in told)
+    return names, attrgetter(*names, "__class__", "__class__")
+
+
+def summary(job: JobSummary) -> JobSummaryDocument:
+    return JobSummaryDocument(
+        id=job.id,
+        name=job.name,
+        home=job.home,
+        owner=job.owner,
+        state=job.state,
+        submitted_unix_s=job.submitted_unix_s,
+        tasks={state.value: count for state, count in job.counts.items() if count},
+        frozen=job.frozen,
+        unhealthy=job.unhealthy,
+        started_unix_s=job.started_unix_s,
+        ended_unix_s=job.ended_unix_s,
+        waits_for=job.waits_for,
+        why=job.why,
+        asked=asked(job.spec) if job.spec is not None else AskedDocument(),
+        listed=tuple(_task(task, job.id, job.spec.array if job.spec is not None else None) for task in job.tasks),
+        untouched=job.untouched,
+        untried=job.untried,
+        schedule=job.schedule,
+    )
+
+
+def asked(spec: JobSpec) -> AskedDocument:
+    queueing, gang, array = spec.queueing, spec.gang, spec.array
+    script, user = spec.script or Script(), spec.user
+    return AskedDocument(
+        kind=spec.kind,
+        on_lost="requeue" if spec.on_lost is OnLost.REQUEUE else spec.on_lost,  # a constant, which is left out
+        command=tuple(word[:WORD_LENGTH_MAX] for word in spec.words[:WORDS_MAX]),
+        image=spec.image,
+        cpu_milli=spec.request.cpu_milli,
+        memory_bytes=spec.request.memory_bytes,
+        extra={name: count for name, count in spec.request.extra if name not in (WHOLE_NODE, EXCLUSIVE_CORES)},
+        time_limit_s=spec.time_limit_s,
+        priority=spec.priority,
+        partition=queueing.partition,
+        account=queueing.account,
+        reservation=queueing.reservation,
+        begin_unix_s=queueing.begin_unix_s or 0,  # a constant, which is left out
+        after=(*map(format_dependency, queueing.after), *(("singleton",) if queueing.singleton else ())),
+        licences=queueing.licences,
+        constraints=tuple(format_constraint(each) for each in spec.constraints),
+        nodes=gang.nodes if gang else 0,
+        tasks_per_node=gang.tasks_per_node if gang else 0,
+        array=format_array(array) if array else "",
+        elements_have_ids=array is not None and array.elements_have_ids,
+        tasks=script.tasks if spec.script is not None else 0,
+        title=script.title,
+        comment=script.comment,
+        file=script.file,
+        directory=script.directory,
+        stdin=script.stdin,
+        stdout=script.stdout,
+        stderr=script.stderr,
+        uid=user.uid if user is not None else None,
+        gid=user.gid if user is not None else None,
+        whole_node=whole_node(spec) if queueing.exclusive else "",
+        submit_line=next((line for name, line in spec.env if name == SUBMIT_LINE), "") if spec.script else "",
+    )
+
+
+def job(view: JobView, warnings: list[str]) -> JobDocument:
+    return shown(
+        JobDocument,
+        view,
+        counts={state.value: count for state, count in view.counts.items() if count},
+        tasks=[_task(task, view.id, view.spec.array) for task in view.tasks],
+        asked=asked(view.spec),
+        last_failure=_failure(view.last_failure),
+        warnings=warnings or msgspec.UNSET,
+    )
+
+
+def _failure(failure: Failure | None) -> FailureDocument | None:
+    if failure is None:
+        return None
+    result = failure.result or Result()
+    ended = {name: getattr(result, name) for name in ("exit_code", "signal", "last_lines")}
+    return shown(FailureDocument, failure, task=failure.index, **ended)
+
+
+def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
+    return shown(
+        TaskDocument,
+        task,
+        job_id=msgspec.UNSET if array is None or not task.attempt else id_of_element(job, task.index, array),
+        addresses=task.reach.addresses,
+        ports=tuple(PortDocument(protocol=p, host_port=at, port=port) for p, at, port in task.reach.ports),
+        health=task.condition.health,
+        health_reason=task.condition.why,
+        frozen=task.condition.frozen,
+        frozen_for=task.condition.frozen_for.job if task.condition.frozen_for is not None else None,
+        frozen_times=task.stood.times,
+        frozen_s=round(task.stood.sum_s, 3),
+        result=_result(task.result),
+        previous=tuple(shown(PreviousAttemptDocument, each, result=_result(each.result)) for each in task.previous),
+    )
+
+
+def _result(result: Result | None) -> ResultDocument | None:
+    return None if result is None else shown(ResultDocument, result)
+
+
+def explanation(explained: Explanation) -> ExplanationDocument:
+    """Return an explanation, its parts as a list of reasons."""
+    return shown(
+        ExplanationDocument,
+        explained,
+        id=explained.job,
+        reasons=reasons(explained),
+        position=explained.position + 1 if explained.position >= 0 else None,
+        start_in_s=None if explained.start_in_s is None else round(explained.start_in_s, 3),
+        tasks=[msgspec.structs.asdict(task) for task in explained.placed],
+        last_failure=_failure(explained.last_failure),
+    )
+
+
+def explained_tasks(document: ExplanationDocument, view: JobView) -> ExplanationDocument:
+    """Return the part of an explanation that is about the tasks in the view."""
+    pending = sum(task.state is State.PENDING for task in view.tasks)
+    states = Counter(task.state.value for task in view.tasks)
+    said = ", ".join(f"{count} {state}" for state, count in states.items())
+    alone = view.tasks[0] if len(view.tasks) == 1 else None
+    return msgspec.structs.replace(
+        document,
+        state=alone.state if alone is not None else document.state,
+        summary=f"task {alone.index}: {alone.reason or alone.state.value}" if alone is not None else said,
+        reasons=document.reasons if pending else [],
+        pending_tasks=pending,
+        tasks=[
+            {"index": task.index, "node": task.node, "state": task.state, "reason": task.reason or task.state.value}
+            for task in view.tasks
+            if task is not alone
+        ],
+    )
+
+
+def reasons(explained: Explanation) -> list[dict[str, object]]:
+    """Return the reasons why a job waits, in the words of its summary.
+
+    If something keeps the whole job out of the queue, only that is returned.
+    """
+    entries: list[dict[str, object]] = [{"kind": each.kind, "text": each.text} for each in explained.blocks]
+    if entries:
+        return entries
+    if explained.quota:
+        entries = [{"kind": "limit", "text": describe_quota(explained.quota), "limit": explained.quota}]
+    entries += [
+        {"kind": "short", "text": short.describe(explained.nodes), **msgspec.structs.asdict(short)}
+        for short in explained.short
+    ]
+    for text, count in explained.constraints:
+        said = describe_excluded(count, text)
+        entries.append({"kind": "constraint", "text": said, "constraint": text, "nodes": count})
+    entries += [{"kind": "unfit", "text": text} for text in explained.unfit]
+    for each in explained.disabled:
+        kind = "unreachable" if each.why in (AWAY, STARTING) else "not-accepting"
+        entries.append({"kind": kind, "text": str(each), "nodes": each.nodes, "names": each.names})
+    if count := explained.making_room:
+        entries.append({"kind": "preemption", "text": describe_making_room(count), "nodes": count})
+    return entries

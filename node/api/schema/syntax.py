@@ -1,0 +1,175 @@
+"""The small languages inside a submission: task arrays and constraints.
+
+array        0-9   0-99999%200 (at most 200 at once)   1-10:2 (1, 3, 5, 7, 9)   3   1-5,7,20-30%2
+constraint   disk=ssd   disk!=ssd   rack in (a, b)   rack not in (a, b)   gpu (has the label)   !gpu (has it not)
+             several with & and |, read from left to right but for parentheses: ssd & (rack=a | rack=b)
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+import msgspec
+
+from node.base.errors import InvalidValue
+from node.base.notation.task_ranges import format_ranges, parse_ranges
+from scheduler.model.job import MAX_TASKS_PER_JOB, ArrayRange, Constraint, Operator
+
+TASK_INDEX_MAX = 2**31 - 1
+ARRAY_EXPECTED = "expected FIRST-LAST[:STEP][%AT_ONCE], such as 0-9, 1-10:2 or 0-99999%200, or a list: 1-5,7%2"
+CONSTRAINT_EXPECTED = (
+    "expected LABEL=VALUE, LABEL!=VALUE, LABEL in (A,B), LABEL not in (A,B), LABEL or !LABEL, or several with &, | and "
+    "parentheses"
+)
+CONSTRAINT_LENGTH_MAX = 1_024
+CONSTRAINT_CLAUSES_MAX = 32
+CONSTRAINT_DEPTH_MAX = 16
+
+_ARRAY = re.compile(r"(\d{1,10})(?:-(\d{1,10})(?::(\d{1,10}))?)?(?:%(\d{1,10}))?", re.ASCII)
+_WORD = r"[A-Za-z0-9](?:[A-Za-z0-9_./-]{0,61}[A-Za-z0-9])?"
+_EQUALS = re.compile(rf"({_WORD})\s*(!?=)\s*({_WORD})", re.ASCII)
+_IN = re.compile(rf"({_WORD})\s+(not\s+)?in\s*\(\s*({_WORD}(?:\s*,\s*{_WORD})*)\s*\)", re.ASCII)
+_EXISTS = re.compile(rf"(!?)\s*({_WORD})", re.ASCII)
+_SPACE = re.compile(r"\s*")
+
+Clauses = tuple[tuple[Constraint, ...], ...]
+"""Alternatives in groups: of each group one condition has to be met."""
+
+
+def parse_array(text: str) -> ArrayRange:
+    """Return the tasks of an array; InvalidValue says what is wrong with it."""
+    if "," in text:
+        return _list(text)
+    match = _ARRAY.fullmatch(text.strip()) if len(text) < 64 else None
+    if match is None:
+        raise InvalidValue("array", text, ARRAY_EXPECTED)
+    first = int(match[1])
+    last = int(match[2]) if match[2] else first
+    step = int(match[3]) if match[3] else 1
+    if last < first or step < 1 or last > TASK_INDEX_MAX or match[4] == "0":
+        raise InvalidValue("array", text, ARRAY_EXPECTED)
+    array = ArrayRange(first, last, step, int(match[4] or 0))
+    if len(array) > MAX_TASKS_PER_JOB:
+        raise InvalidValue("array", text, f"expected at most {MAX_TASKS_PER_JOB:,} tasks")
+    return array
+
+
+def _list(text: str) -> ArrayRange:
+    """Parse `1-5,7%2`."""
+    listed, percent, at_once = text.strip().partition("%")
+    ranges = parse_ranges(listed, "array")
+    if (percent and not (re.fullmatch(r"[0-9]{1,10}", at_once) and int(at_once))) or ranges[-1][1] > TASK_INDEX_MAX:
+        raise InvalidValue("array", text, ARRAY_EXPECTED)
+    array = ArrayRange(ranges[0][0], ranges[-1][1], 1, int(at_once or 0), ranges if len(ranges) > 1 else ())
+    if len(array) > MAX_TASKS_PER_JOB:
+        raise InvalidValue("array", text, f"expected at most {MAX_TASKS_PER_JOB:,} tasks")
+    return array
+
+
+@lru_cache(maxsize=1_000)
+def parse_constraints(text: str, length_max: int = CONSTRAINT_LENGTH_MAX) -> tuple[Constraint, ...]:
+    """Return conditions on a node's labels, all of which have to be met; InvalidValue says what is wrong with them."""
+    if len(text) > length_max:
+        raise InvalidValue("constraints", text, f"expected at most {length_max:,} characters")
+    reader = _Expression(text)
+    try:
+        clauses = reader.read()
+    except ValueError as error:
+        raise InvalidValue("constraints", text, str(error)) from None
+    return tuple(_any_of(clause) for clause in clauses)
+
+
+class _Expression:
+    """Reads conditions with &, | and parentheses into clauses, strictly from left to right, as Slurm does."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text.strip()
+        self._at = 0
+
+    def read(self, depth: int = 0) -> Clauses:
+        """Parse up to the end, or to the parenthesis that closes this part."""
+        if depth > CONSTRAINT_DEPTH_MAX:
+            raise ValueError(f"expected at most {CONSTRAINT_DEPTH_MAX} parentheses within each other")
+        clauses = self._operand(depth)
+        while (sign := self._next()) in ("&", "|"):
+            self._at += 1
+            more = self._operand(depth)
+            if sign == "&":
+                clauses = tuple(dict.fromkeys(clauses + more))
+            else:
+                clauses = tuple(dict.fromkeys(tuple(dict.fromkeys(one + two)) for one in clauses for two in more))
+            if len(clauses) > CONSTRAINT_CLAUSES_MAX:
+                raise ValueError("expected fewer alternatives that have several conditions each")
+        if sign != (")" if depth else ""):
+            raise ValueError(CONSTRAINT_EXPECTED)
+        return clauses
+
+    def _next(self) -> str:
+        """Return the next character that is no space, "" at the end."""
+        space = _SPACE.match(self._text, self._at)
+        self._at = space.end() if space else self._at
+        return self._text[self._at : self._at + 1]
+
+    def _operand(self, depth: int) -> Clauses:
+        if self._next() == "(":
+            self._at += 1
+            clauses = self.read(depth + 1)
+            self._at += 1
+            return clauses
+        for pattern, meaning in _CONDITIONS:
+            if match := pattern.match(self._text, self._at):
+                self._at = match.end()
+                return ((meaning(match),),)
+        raise ValueError(CONSTRAINT_EXPECTED)
+
+
+def _compared(match: re.Match[str]) -> Constraint:
+    return Constraint(match[1], Operator.IN if match[2] == "=" else Operator.NOT_IN, (match[3],))
+
+
+def _listed(match: re.Match[str]) -> Constraint:
+    values = tuple(value.strip() for value in match[3].split(","))
+    return Constraint(match[1], Operator.NOT_IN if match[2] else Operator.IN, values)
+
+
+def _present(match: re.Match[str]) -> Constraint:
+    return Constraint(match[2], Operator.ABSENT if match[1] else Operator.EXISTS)
+
+
+_CONDITIONS = ((_EQUALS, _compared), (_IN, _listed), (_EXISTS, _present))
+
+
+def _any_of(clause: tuple[Constraint, ...]) -> Constraint:
+    """Return one constraint that any of these conditions meets. Values of the same label become one condition."""
+    values: dict[str, list[str]] = {}
+    for each in clause:
+        if each.operator is Operator.IN:
+            values.setdefault(each.label, []).extend(each.values)
+    one = [Constraint(label, Operator.IN, tuple(dict.fromkeys(listed))) for label, listed in values.items()]
+    first, *others = *one, *(each for each in clause if each.operator is not Operator.IN)
+    return msgspec.structs.replace(first, others=tuple(others)) if others else first
+
+
+def format_array(array: ArrayRange) -> str:
+    """Format an array in the syntax that is parsed here: `0-9:3%2`."""
+    text = format_ranges(array.listed or ((array.first, array.last),))
+    return text + (f":{array.step}" if array.step > 1 else "") + (f"%{array.throttle}" if array.throttle else "")
+
+
+def format_constraint(constraint: Constraint) -> str:
+    """Format a condition in the syntax that is parsed here."""
+    if constraint.others:
+        return "|".join(map(format_constraint, constraint.alternatives))
+    label, values = constraint.label, ", ".join(constraint.values)
+    match constraint.operator:
+        case Operator.IN:
+            return f"{label}={values}" if len(constraint.values) == 1 else f"{label} in ({values})"
+        case Operator.NOT_IN:
+            return f"{label}!={values}" if len(constraint.values) == 1 else f"{label} not in ({values})"
+        case Operator.ABSENT:
+            return f"!{label}"
+        case Operator.EXISTS:
+            return label
+        case _:  # other operators come only from the spec itself, never from users
+            return f"{label} {constraint.operator.value} {values}"

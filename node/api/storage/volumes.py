@@ -1,0 +1,98 @@
+"""Users' own volumes: where each lies, how large it is, who uses it; and their end. Any node answers for all."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from node.api.framework.forward import at_node, from_all
+from node.api.framework.parameters import OF_USER, OWNER, Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import MISSING, route
+from node.base.errors import NotFound, NotNow
+from scheduler.model.formatting import did_you_mean, first_of
+
+if TYPE_CHECKING:
+    from node.containers.volumes.registry import OwnVolume
+
+PATH = "/v1/volumes"
+
+
+class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A user's own volume. `size_bytes`: null until its node has measured it, or while it is away. `used_by`: tasks.
+    `was`: its former name, where that came to mean another volume or none, and these files were set aside.
+    `missing`: its node is running, but the volume's directory is absent there. Tasks that use it wait."""
+
+    name: str
+    owner: str
+    node: str
+    size_bytes: int | None = None
+    used_by: list[str] = []
+    was: str = ""
+    missing: bool = False
+
+
+@route("GET /v1/volumes", OWNER, headers=MISSING)
+async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
+    """List users' own volumes. Users get theirs, operators everybody's."""
+    volumes, me = context.services.volumes, context.services.node
+    if (owner := context.owner_listed()) is None:
+        return []
+    known = volumes.book.of(owner)
+    here = {each.key: _document(context, each) for each in known if each.node == me}
+    if context.forwarded:
+        return list(here.values())
+    told = {f"{each.owner}/{each.name}": each for each in await from_all(context, VolumeDocument, get=PATH)}
+    unasked = {each.key: _as_known(each) for each in known}
+    return [(unasked | told | here)[each.key] for each in known]
+
+
+@route(
+    "DELETE /v1/volumes/{name}",
+    OF_USER,
+    Parameter("lost", ("no", "yes"), "forget a volume that is missing, or whose node is permanently gone"),
+)
+async def remove(context: RequestContext) -> VolumeDocument:
+    """Delete an own volume with all that is in it. 409 while a task uses it."""
+    volumes, name = context.services.volumes, context.path("name")
+    owner, lost = context.owner_named(), context.flag("lost")
+    known = volumes.book.get(owner, name)
+    if known is None:
+        raise NotFound(
+            f"{owner} has no volume {name}{did_you_mean(name, (each.name for each in volumes.book.of(owner)))}"
+        )
+    node = known.node
+    if lost and node != context.services.node and context.services.member_state(node) != "alive":
+        await volumes.forget(owner, name)
+        return _as_known(known)
+
+    async def delete() -> VolumeDocument:
+        document = _document(context, known)
+        if lost and volumes.has_directory(owner, name):
+            raise NotNow(f"volume {name} is not lost: {node} is running and has it; to delete it, omit --lost")
+        if document.used_by and not document.missing:
+            raise NotNow(f"the volume {name} is used by {first_of(document.used_by, 5)}")
+        await volumes.remove(owner, name)
+        return document
+
+    deleted: VolumeDocument = await at_node(context, delete, node)
+    return deleted
+
+
+def _as_known(volume: OwnVolume) -> VolumeDocument:
+    return VolumeDocument(name=volume.name, owner=volume.owner, node=volume.node, was=volume.was)
+
+
+def _document(context: RequestContext, volume: OwnVolume) -> VolumeDocument:
+    """Return one that lies here. Tasks that began before it was set aside know it by its former name."""
+    volumes = context.services.volumes
+    names = {volume.name, *([volume.was] if volumes.book.is_superseded(volume.owner, volume.was, volume.node) else [])}
+    users = [
+        str(each.id)
+        for each in context.services.jobs.machine.allocations()
+        if each.owner == volume.owner and not names.isdisjoint(each.spec.files.own_volumes)
+    ]
+    missing = volumes.is_missing(volume)
+    size_bytes = None if missing else volumes.sizes.get(volume.key)
+    return msgspec.structs.replace(_as_known(volume), size_bytes=size_bytes, used_by=users, missing=missing)

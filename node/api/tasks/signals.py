@@ -1,0 +1,106 @@
+"""Sends signals to a job's running tasks: the job's home passes them on to the nodes of the tasks."""
+
+from __future__ import annotations
+
+import signal as signals
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Literal
+
+import msgspec
+import trio
+
+from node.api.framework.forward import at_home
+from node.api.framework.parameters import TASKS
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import route
+from node.api.framework.services import Services
+from node.api.schema.documents import TasksChangedDocument
+from node.api.tasks.exec_sessions import ask, telling
+from node.base.errors import CallerError, InvalidValue, PeerError
+from node.containers.runtime.protocol import Whom
+from scheduler.job_list import JobFilter, ShownTasks
+from scheduler.model.errors import NotPossible
+from scheduler.model.job import JobSpec, State
+from scheduler.model.ranges import has
+from scheduler.model.spec import life
+from scheduler.model.task import AllocationId
+from scheduler.views import TaskView
+
+METHOD = "container.signal"
+SIGNALS = (*life.SIGNALS, "KILL", "STOP", "TSTP")
+
+
+class SignalBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A signal: to a script's steps, the shell that runs it, or everything."""
+
+    signal: str
+    whom: Literal["steps", "script", "all"] = "steps"
+
+
+class _Signal(msgspec.Struct, frozen=True, array_like=True):
+    """A signal to containers of one node."""
+
+    allocations: tuple[AllocationId, ...]
+    name: str
+    whom: Whom
+
+
+@route("POST /v1/jobs/{id}/signal", TASKS, at=at_home, status=202)
+async def signal(context: RequestContext, body: SignalBody) -> TasksChangedDocument:
+    """Send a signal to what runs of a job, or of some of its tasks."""
+    name, tasks, job_id = _name(body.signal), context.tasks, context.job.id
+    (job,) = context.services.jobs.machine.jobs(JobFilter(ids=frozenset({job_id}), tasks=ShownTasks.LIVE))
+    running = [each for each in job.tasks if each.state is State.RUNNING and (not tasks or has(tasks, each.index))]
+    if not running:
+        raise NotPossible(f"job {job_id} has nothing that runs{' of these tasks' * bool(tasks)}")
+    by_node: dict[tuple[str, Whom], list[AllocationId]] = defaultdict(list)
+    for task, whom in _receivers(context.job.spec, running, body.whom):
+        by_node[task.node, whom].append(AllocationId(job_id, task.index, task.attempt))
+    count, why = 0, ""
+
+    async def send(node: str, request: _Signal) -> None:
+        nonlocal count, why
+        try:
+            count += int(await ask(context.services, node, METHOD, request))
+        except (PeerError, CallerError) as error:
+            why = str(error)
+
+    async with trio.open_nursery() as nursery:
+        for (node, whom), ids in by_node.items():
+            nursery.start_soon(send, node, _Signal(tuple(ids), name, whom))
+    if why and not count:
+        raise NotPossible(why)
+    return TasksChangedDocument(job_id, count)
+
+
+def _receivers(spec: JobSpec, tasks: list[TaskView], whom: str) -> Iterator[tuple[TaskView, Whom]]:
+    """Yield each task with the processes to signal.
+
+    In a gang that reserves room for its script, other tasks have only steps. A command counts as its own step.
+    """
+    for task in tasks:
+        if not spec.is_batch_script:
+            yield task, "command" if whom == "script" else "all"
+        elif spec.has_leader and task.index:
+            if whom != "script":
+                yield task, "steps"
+        else:
+            yield task, "command" if whom == "script" else "steps" if whom == "steps" else "all"
+
+
+def _name(text: str) -> str:
+    """Return a signal's name without SIG; InvalidValue."""
+    word = text.strip().upper().removeprefix("SIG")
+    if word.isdecimal() and len(word) < 3 and int(word) in signals.valid_signals():
+        number = int(word)
+        word = next((each.name.removeprefix("SIG") for each in signals.Signals if each == number), word)
+    if word not in SIGNALS:
+        raise InvalidValue("signal", text, f"expected one of {', '.join(SIGNALS)}")
+    return word
+
+
+@telling(METHOD, _Signal)
+async def _signal_here(services: Services, request: _Signal) -> bytes:
+    containers = [str(each) for each in request.allocations]
+    return b"%d" % await services.exec_sessions.signal(containers, request.name, request.whom)

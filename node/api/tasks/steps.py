@@ -1,0 +1,75 @@
+"""The steps that `srun` started in a job. The nodes of its tasks keep the lists, next to the tasks' output."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import msgspec
+import trio
+
+from node.api.framework.forward import FORWARD_TIMEOUT_S, at_home
+from node.api.framework.parameters import TASKS
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import MISSING, call, route
+from node.api.framework.services import Services
+from node.api.schema.documents import StepDocument, TaskStepsDocument
+from node.api.schema.render import shown
+from node.base.errors import Busy, PeerRefused, PeerUnreachable
+from node.containers.runtime.steps import Step, TaskSteps
+from scheduler.job_list import JobFilter, ShownTasks
+from scheduler.model.ranges import has
+from scheduler.model.task import AllocationId
+from scheduler.views import TaskView
+
+METHOD = "steps.read"
+NOTHING = TaskSteps()
+
+_decode_ids = msgspec.msgpack.Decoder(tuple[AllocationId, ...]).decode
+_decode_steps = msgspec.msgpack.Decoder(tuple[TaskSteps, ...]).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@route("GET /v1/jobs/{id}/steps", TASKS, at=at_home, headers=MISSING)
+async def show(context: RequestContext) -> list[TaskStepsDocument]:
+    """List the newest steps of each of a job's tasks that has any, or of some. Nodes of tasks that did not answer are
+    named in a header."""
+    tasks, job_id, in_gang = context.tasks, context.job.id, context.job.spec.gang is not None
+    (job,) = context.services.jobs.machine.jobs(JobFilter(ids=frozenset({job_id}), tasks=ShownTasks.ALL))
+    tried = [each for each in job.tasks if each.node and (not tasks or has(tasks, each.index))]
+    nodes = list(dict.fromkeys(each.node for each in job.tasks if each.node)) if in_gang else []
+    documents: list[TaskStepsDocument] = []
+
+    async def ask(node: str, asked: list[TaskView]) -> None:
+        ids = tuple(AllocationId(job_id, each.index, each.attempt) for each in asked)
+        try:
+            read = await context.services.peers.call(node, METHOD, _encode(ids), FORWARD_TIMEOUT_S)
+            lists = _decode_steps(read)
+        except (PeerRefused, msgspec.DecodeError):  # of a release without steps
+            return
+        except (PeerUnreachable, Busy):
+            context.missing.append(node)
+            return
+        for each, own in zip(asked, lists, strict=False):
+            if own != NOTHING:
+                steps = [_step(step, nodes or [node]) for step in own.steps]
+                documents.append(
+                    TaskStepsDocument(task=each.index, steps=steps, cpu_s=own.cpu_s, memory_bytes=own.memory_bytes)
+                )
+
+    by_node: dict[str, list[TaskView]] = defaultdict(list)
+    for each in tried[:1] if in_gang else tried:  # a gang's script runs in its first task
+        by_node[each.node].append(each)
+    async with trio.open_nursery() as nursery:
+        for node, asked in by_node.items():
+            nursery.start_soon(ask, node, asked)
+    return sorted(documents, key=lambda each: each.task)
+
+
+def _step(step: Step, nodes: list[str]) -> StepDocument:
+    return shown(StepDocument, step, nodes=[nodes[place] for place in step.nodes if place < len(nodes)])
+
+
+@call(METHOD)
+async def send_steps(services: Services, payload: bytes) -> bytes:
+    """Read the lists of this node's containers."""
+    return _encode(await trio.to_thread.run_sync(services.logs.steps, _decode_ids(payload)))

@@ -1,0 +1,273 @@
+"""What tasks wrote, complete and in order, attempt after attempt. The job's home reads it from the nodes
+(log_transfer.py).
+
+With wait_s a request waits for new bytes, so clients follow by long polling. An offset counts within one attempt. A
+client that names the attempt gets the rest of it, then the next attempt from its beginning. The answer names whatever
+is lost.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from math import inf
+from typing import NamedTuple, cast
+
+import msgspec
+import trio
+from starlette.responses import Response
+
+from node.api.framework import node_documents
+from node.api.framework.forward import FORWARD_TIMEOUT_S, at_home, chosen_task
+from node.api.framework.parameters import TASK, WAIT, YES, Parameter, whole_number
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import BYTES, Answer, route
+from node.api.framework.services import Services
+from node.api.schema.syntax import TASK_INDEX_MAX
+from node.api.tasks.log_transfer import (
+    METHOD,
+    OFFSET_MAX,
+    PIECE_BYTES_MAX,
+    POLL_S,
+    REFUSED,
+    Gap,
+    Piece,
+    ReadLog,
+    Streams,
+    decode_piece,
+    encode,
+    join_offsets,
+    split_offset,
+)
+from node.base.errors import NotFound, PeerRefused, PeerUnreachable
+from node.containers.runtime.protocol import STREAMS
+from scheduler.model.spec.queueing import UNIX_MAX_S
+from scheduler.model.task import ATTEMPTS_KEPT, AllocationId, Result
+from scheduler.views import JobView, TaskView
+
+PIECE_BYTES_DEFAULT = 1 << 20
+LINES_MAX = 1_000_000
+PREVIOUS = "previous"
+FORGOTTEN = "its node keeps the newest outputs alone, and has forgotten this one"
+
+
+@route(
+    "GET /v1/jobs/{id}/logs",
+    TASK,
+    Parameter("stream", ("both", "stdout", "stderr"), "which of its outputs"),
+    Parameter("offset", "integer", "where to read on", OFFSET_MAX),
+    Parameter("limit", "integer", "so many bytes at most", PIECE_BYTES_MAX, 1, PIECE_BYTES_DEFAULT),
+    Parameter("attempt", "string", "the number of an attempt, or `previous`"),
+    Parameter("alone", YES, "nothing of later attempts"),
+    Parameter("whole", YES, "the task's command waits for this reader"),
+    Parameter("since", "moment", "output from then on", UNIX_MAX_S),
+    Parameter("tail", "integer", "the last so many lines of each output, to begin with", LINES_MAX),
+    Parameter("timestamps", YES, "whole lines, each behind the time when it was written"),
+    WAIT,
+    at=at_home,
+    answers=(Answer(BYTES),),
+    headers=("X-Next-Offset", "X-Ended", "X-Attempt", "X-Newest-Attempt", "X-Size", "X-Gaps"),
+)
+async def show(context: RequestContext) -> Response:
+    """Return what a task wrote. Headers say where the next piece begins, whether one will come, and what is missing."""
+    index, named = chosen_task(context), context.text("attempt") or "0"
+    ordinal = ordinal_of(context.job, index)
+    attempt = 0 if named == PREVIOUS else whole_number("attempt", named, 0, TASK_INDEX_MAX)
+    alone = context.flag("alone") or named == PREVIOUS
+    wanted = ReadLog(
+        AllocationId(context.job.id, index, attempt),
+        cast(Streams, context.text("stream")),
+        str(context.integer("offset")),
+        context.integer("limit"),
+        context.wait_s(),
+        context.flag("whole"),
+        round(1000 * (context.seconds("since") or 0.0)),
+        context.integer("tail") if "tail" in context.request.query_params else None,
+        context.flag("timestamps"),
+    )
+    log = _TaskLog(context.services, ordinal, wanted, alone)
+    if alone:
+        log.choose(named)
+    with context.services.long_polls.by(context.principal.name):
+        piece = await log.read()
+    return Response(piece.data, media_type=BYTES, headers=_headers(piece, log.task.attempt))
+
+
+def _headers(piece: Piece, newest: int) -> dict[str, str]:
+    headers = {
+        "x-next-offset": piece.next_offset,
+        "x-ended": "1" if piece.ended else "0",
+        "x-attempt": str(piece.attempt),
+        "x-newest-attempt": str(newest),
+        "x-size": str(piece.size),
+    }
+    if piece.gaps:
+        headers["x-gaps"] = msgspec.json.encode([msgspec.structs.asdict(gap) for gap in piece.gaps]).decode()
+    return headers
+
+
+def ordinal_of(job: JobView, index: int) -> int:
+    """Return which of the job's tasks has this index."""
+    try:
+        return job.spec.indices().index(index)
+    except ValueError:
+        raise NotFound(f"job {job.id} has no task {index}") from None
+
+
+class _Attempt(NamedTuple):
+    """An attempt whose output was asked for. `over`: it has ended, so no more output is waited for."""
+
+    number: int
+    node: str
+    result: Result | None
+    over: bool
+
+
+def _attempts(task: TaskView) -> list[_Attempt]:
+    """Return what the home remembers of a task's attempts, oldest first."""
+    attempts = [_Attempt(each.attempt, each.node, each.result, True) for each in task.previous]
+    if task.node:
+        attempts.append(_Attempt(task.attempt, task.node, task.result, task.state.final))
+    return attempts
+
+
+RETURNS = ("alive", "suspect", "down")
+"""States of nodes that answer now or may answer later."""
+
+
+class _TaskLog:
+    """One request for a task's output; it may go on from one attempt to the next."""
+
+    def __init__(self, services: Services, ordinal: int, wanted: ReadLog, alone: bool) -> None:
+        """`alone`: read only the wanted attempt."""
+        self._services = services
+        self._ordinal = ordinal
+        self._wanted = wanted
+        self._alone = alone
+        self._attempt, self._offset = wanted.allocation.attempt, wanted.offset
+        self._began_with = 0
+        self._gaps: list[Gap] = []
+
+    @property
+    def task(self) -> TaskView:
+        return self._services.jobs.machine.job(self._wanted.allocation.job, self._ordinal, 1).tasks[0]
+
+    def choose(self, named: str) -> None:
+        """Choose the attempt that the caller named; NotFound unless it is remembered."""
+        task = self.task
+        title = f"task {task.index} of job {self._wanted.allocation.job}"
+        known = [attempt.number for attempt in _attempts(task)]
+        if named == PREVIOUS:
+            if not task.previous:
+                raise NotFound(f"{title} has had no attempt before the newest")
+            self._attempt = task.previous[-1].attempt
+        elif self._attempt and self._attempt not in known:
+            kept = f"those remembered are {', '.join(map(str, known))}" if known else "it has had none yet"
+            raise NotFound(f"{title} has no attempt {self._attempt}; {kept}")
+
+    async def read(self) -> Piece:
+        """Return the next piece; the next attempt is waited for as new bytes are."""
+        deadline = trio.current_time() + self._wanted.wait_s
+        while True:
+            attempt = await self._next_attempt()
+            piece = Piece(b"", self._offset, self.task.state.final)
+            if attempt is not None:
+                piece = await self._read_attempt(attempt, max(0.0, deadline - trio.current_time()))
+                self._offset = piece.next_offset
+                if piece.ended and not piece.data and not self._alone and self._later() is not None:
+                    continue
+            task = self.task
+            newest = attempt is None or attempt.number == task.attempt
+            ended = piece.ended and (self._alone or (task.state.final and newest))
+            if piece.data or ended or trio.current_time() >= deadline:
+                number = self._attempt or (task.attempt if ended else 0)
+                return Piece(piece.data, self._offset, ended, number, tuple(self._gaps), piece.size)
+            await trio.sleep(POLL_S)
+
+    async def _next_attempt(self) -> _Attempt | None:
+        """Choose the attempt to read and its offset; None if there is none yet."""
+        attempts = _attempts(self.task)
+        if not self._attempt and self._wanted.since_ms:
+            self._attempt = self._first_since(attempts)
+        if not self._attempt:
+            self._attempt = await self._newest_that_wrote(attempts)
+        attempt = next((each for each in attempts if each.number >= self._attempt), None)
+        if attempt is not None and attempt.number != self._attempt:
+            if len(self.task.previous) == ATTEMPTS_KEPT and attempt is attempts[0]:
+                self._miss(None, f"its home remembers a task's last {ATTEMPTS_KEPT} attempts")
+            self._attempt, self._offset = attempt.number, "0"
+        return attempt
+
+    def _later(self) -> _Attempt | None:
+        """The attempt after this one, to be read next."""
+        attempt = next((each for each in _attempts(self.task) if each.number > self._attempt), None)
+        if attempt is not None:
+            self._attempt, self._offset = attempt.number, "0"
+        return attempt
+
+    def _first_since(self, attempts: list[_Attempt]) -> int:
+        """Return the first attempt that may have written anything since then; 0 if there is none."""
+        ends = ((each.number, each.result.ended_unix_s if each.result is not None else inf) for each in attempts)
+        return next((number for number, end_s in ends if end_s * 1000 >= self._wanted.since_ms), 0)
+
+    async def _newest_that_wrote(self, attempts: list[_Attempt]) -> int:
+        """Return the newest attempt, or an earlier one if only that has written anything."""
+        for each in reversed(attempts) if len(attempts) > 1 and self._offset == "0" else ():
+            if each.result is not None and each.result.written is not None:
+                if any(each.result.written):
+                    return each.number
+                continue
+            with suppress(PeerUnreachable):
+                if (await self._ask(self._where_it_is(each), ReadLog(self._id(each), "both", "0", 1, 0.0))).data:
+                    return each.number
+        return attempts[-1].number if attempts else 0
+
+    async def _read_attempt(self, attempt: _Attempt, wait_s: float) -> Piece:
+        """Return the next piece of an attempt. What its node no longer has is recorded as missing."""
+        wanted = self._wanted
+        # Later attempts are read from the beginning.
+        lines = wanted.lines if attempt.number == (self._began_with or attempt.number) else None
+        self._began_with = self._began_with or attempt.number
+        request = msgspec.structs.replace(
+            wanted, allocation=self._id(attempt), offset=self._offset, wait_s=wait_s, lines=lines
+        )
+        attempt = self._where_it_is(attempt)
+        try:
+            piece = await self._ask(attempt, request)
+        except (PeerUnreachable, PeerRefused):  # refused: another node is where this one was
+            if not attempt.over or node_documents.state_of(self._services, attempt.node) in RETURNS:
+                raise
+            self._miss(attempt.result, f"{attempt.node}, which has them, is not in the cluster any more")
+            return Piece(b"", self._offset, ended=True)
+        self._gaps += [msgspec.structs.replace(gap, attempt=attempt.number) for gap in piece.gaps]
+        if piece.ended and attempt.result is not None and attempt.result.written is not None:
+            self._offset = piece.next_offset
+            self._miss(attempt.result, REFUSED if piece.size else FORGOTTEN)
+            piece = msgspec.structs.replace(piece, next_offset=self._offset)
+        return piece
+
+    def _miss(self, result: Result | None, why: str) -> None:
+        """Note as missing what the attempt wrote after the present offsets, and go on behind it."""
+        offsets = split_offset(self._wanted.stream, self._offset)
+        for stream, start in offsets.items():
+            end = result.written[STREAMS.index(stream)] if result is not None and result.written is not None else None
+            if end is None or end > start:
+                self._gaps.append(Gap(stream, start, end, why, self._attempt))
+                offsets[stream] = start if end is None else end
+        self._offset = join_offsets(offsets)
+
+    def _where_it_is(self, attempt: _Attempt) -> _Attempt:
+        """Return the node's present name: a renamed host still has the output."""
+        if node_documents.state_of(self._services, attempt.node) in RETURNS:
+            return attempt
+        return attempt._replace(node=self._services.renamed(attempt.node))
+
+    def _id(self, attempt: _Attempt) -> AllocationId:
+        return msgspec.structs.replace(self._wanted.allocation, attempt=attempt.number)
+
+    async def _ask(self, attempt: _Attempt, request: ReadLog) -> Piece:
+        timeout_s = FORWARD_TIMEOUT_S + request.wait_s
+        answer = await self._services.peers.call(attempt.node, METHOD, encode(request), timeout_s)
+        try:
+            return decode_piece(answer)
+        except msgspec.DecodeError:
+            raise PeerRefused(attempt.node, "its answer can't be read") from None

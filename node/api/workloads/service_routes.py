@@ -1,0 +1,224 @@
+"""Services: deploy, scale, restart, roll back and remove them, and show their state.
+
+Any node answers. It passes the request to the service's keeper when it can, because the keeper knows what happens next.
+Users see and change their own services; operators name another user's by `owner`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from node.api.framework.forward import at_keeper
+from node.api.framework.parameters import OF_USER, OWNER, WAIT, YES, Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import Answer, route
+from node.api.jobs.home_directories import require_own_homes
+from node.api.jobs.plain_processes import has_no_containers, host_addresses, ignored_image, image_warnings
+from node.api.schema.documents import InstanceDocument, ServiceDocument
+from node.api.schema.job_schema import JobBody, body_field, job_spec
+from node.api.schema.partial_spec import changed_spec, fields_of
+from node.api.schema.render import shown
+from node.base.errors import InvalidValue
+from scheduler.model.errors import InvalidSpec
+from scheduler.model.events import RemoveService, RollBackService, ScaleService, ServiceEvent
+from scheduler.model.formatting import first_of
+from scheduler.model.job import JobKind, JobSpec, State
+from scheduler.model.job_warning import JobWarning
+from scheduler.model.service import REPLICAS_MAX, InstanceView, ServiceView, service_key
+from scheduler.services.projects import project_of
+from scheduler.settings.privilege import as_users_may
+
+NAME_LENGTH_MAX = 100
+NAMED_MAX = 10
+
+
+class ServiceBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What a service runs: a job's body, and how many of it. What is null stays as it is."""
+
+    kind: JobKind = JobKind.SERVICE
+    replicas: int | None = None
+    at_once: int | None = None
+
+
+class ScaleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How many instances a service is to have."""
+
+    replicas: int
+
+
+class RollBackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Which version a service is to run again; 0: the one before."""
+
+    version: int = 0
+
+
+_TO_THE_ONE_BEFORE = RollBackBody()
+_PLAN = Parameter("plan", YES, "change nothing; tell what would happen")
+
+
+@route("GET /v1/services", OWNER)
+async def list_services(context: RequestContext) -> list[ServiceDocument]:
+    """List the caller's services, or those of `owner`. Operators see all."""
+    owner = context.owner_listed()
+    services = context.services.services
+    return [document(context, view) for view in services.all_of(owner)] if owner is not None else []
+
+
+@route(
+    "GET /v1/services/{name}",
+    OF_USER,
+    Parameter("revision", "integer", "what the caller knows: the answer waits for something newer", 1 << 62),
+    WAIT,
+    answers=(Answer(ServiceDocument),),
+)
+async def show(context: RequestContext) -> Any:
+    """Show a service. With wait_s the answer comes once there is news since `revision`, or the time is over."""
+    wait_s, services, key = context.wait_s(), context.services.services, _key(context)
+    revision = context.integer("revision")
+
+    async def answer() -> ServiceDocument:
+        if not wait_s:
+            return document(context, _with_silence(context, services.show(key)))
+        with context.services.long_polls.by(context.principal.name):
+            return document(context, _with_silence(context, await services.wait(key, revision, wait_s)))
+
+    return await at_keeper(context, key, answer, wait_s, alone=True)
+
+
+@route("PUT /v1/services/{name}", OF_USER, _PLAN, answers=(Answer(ServiceDocument),))
+@route("PATCH /v1/services/{name}", OF_USER, _PLAN, answers=(Answer(ServiceDocument),))
+async def deploy(context: RequestContext, body: ServiceBody) -> Any:
+    """Have a service run this from now on; `?plan=1` only says what would happen.
+
+    PATCH: likewise, but what the body leaves out stays as it is.
+    """
+    content, plan, keeps = await context.body(), context.flag("plan"), context.request.method == "PATCH"
+    spec, services = job_spec(body, "", b"\\u" in content), context.services.services
+    key = _key(context, spec.image) if keeps and not project_of(spec) else _key_to_deploy(context, spec)
+    context.services.check_notify(spec, context.principal.account is not None or context.principal.operator)
+
+    async def answer() -> ServiceDocument:
+        owner, _, name = key.rpartition("/")
+        me = context.principal
+        old = services.spec_of(key) if keeps else None
+        whole, not_taken = changed_spec(old, spec, fields_of(content)) if old is not None else spec, list[JobWarning]()
+        if not me.operator:
+            require_own_homes(context.services, me.name, whole, old.files.volumes if old is not None else ())
+            whole, not_taken = as_users_may(whole, max(0, old.priority - old.queueing.nice) if old is not None else 0)
+        try:
+            view = await services.deploy(
+                owner, name, whole, body.replicas, body.at_once, plan=plan, operator=me.operator, by=me.name
+            )
+        except InvalidSpec as error:
+            raise InvalidValue(body_field(error.field), error.value, f"expected {error.expected}") from None
+        warnings = [*view.warnings, *not_taken, *image_warnings(context.services, [whole])]
+        return msgspec.structs.replace(document(context, view), warnings=list(map(str, warnings)) or msgspec.UNSET)
+
+    return await at_keeper(context, key, answer, specs=(spec,))
+
+
+@route("DELETE /v1/services/{name}", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
+async def remove(context: RequestContext) -> Any:
+    """End all instances of a service, and forget it."""
+    return await _steer(context, RemoveService)
+
+
+@route("POST /v1/services/{name}/scale", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
+async def scale(context: RequestContext, body: ScaleBody) -> Any:
+    """Have so many instances of a service."""
+    if not 0 <= body.replicas <= REPLICAS_MAX:
+        raise InvalidValue("replicas", body.replicas, f"expected a number from 0 to {REPLICAS_MAX}")
+    return await _steer(context, lambda key, by: ScaleService(key, body.replicas, by))
+
+
+@route("POST /v1/services/{name}/restart", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
+async def restart(context: RequestContext) -> Any:
+    """Have new instances of what a service runs, as carefully as of any new version."""
+    return await _steer(context, context.services.services.restart_of)
+
+
+@route("POST /v1/services/{name}/rollback", OF_USER, answers=(Answer(ServiceDocument, 202),), status=202)
+async def roll_back(context: RequestContext, body: RollBackBody = _TO_THE_ONE_BEFORE) -> Any:
+    """Have a service run the version before again, or a given one."""
+    return await _steer(context, lambda key, by: RollBackService(key, body.version, by))
+
+
+def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
+    service = view.service
+    number = service.version or service.failed
+    spec = service.spec_of(number)
+    publish = spec.networking.publish if spec is not None else ()
+    nodes = (each.node for each in view.instances)
+    warnings = ignored_image(context.services, spec, nodes) if spec is not None else []
+    of_service = {
+        name: getattr(service, name) for name in ("name", "owner", "version", "replicas", "at_once", "keeper")
+    }
+    return shown(
+        ServiceDocument,
+        view,
+        **of_service,
+        address=context.services.services.address_of(service.key),
+        ready=sum(each.ready and each.version == service.version for each in view.instances),
+        image=spec.image if spec is not None else "",
+        command=list(spec.words) if spec is not None else [],
+        publish=[f"{each.host_port}:{each.port}/{each.protocol.value}{':local' * each.local}" for each in publish],
+        versions=[each.number for each in service.versions],
+        failed_version=service.failed or None,
+        failed_reason=service.why,
+        instances=[_instance(context, each) for each in view.instances],
+        warnings=warnings or msgspec.UNSET,
+    )
+
+
+def _instance(context: RequestContext, view: InstanceView) -> InstanceDocument:
+    """A plain process has no address of its own: it listens at its host's."""
+    services, addresses = context.services, list(view.addresses)
+    if not addresses and view.state is State.RUNNING and has_no_containers(services, view.node):
+        addresses = host_addresses(services, view.node)
+    return shown(InstanceDocument, view, reason=view.why, addresses=addresses)
+
+
+def _with_silence(context: RequestContext, view: ServiceView) -> ServiceView:
+    """Say which instances are on nodes that gossip suspects: seconds pass until these count as lost, or answer."""
+    state, why = context.services.member_state, "its node does not answer just now"
+    instances = (
+        msgspec.structs.replace(each, why=why) if state(each.node) == "suspect" else each for each in view.instances
+    )
+    return msgspec.structs.replace(view, instances=tuple(instances))
+
+
+async def _steer(context: RequestContext, order: Callable[[str, str], ServiceEvent]) -> Any:
+    """Have the keeper carry out the order that is made of the service's key and the caller's name."""
+    key = _key(context)
+
+    async def answer() -> ServiceDocument:
+        return document(context, await context.services.jobs.ask(order(key, context.principal.name)))
+
+    return await at_keeper(context, key, answer)
+
+
+def _key(context: RequestContext, image: str = "") -> str:
+    """Return the key of the service in the path. Only operators may name another user's.
+
+    A project's service is meant by its short name only if it runs `image`, where that is given.
+    """
+    owner, name = named(context)
+    meant = [name] if context.forwarded else context.services.services.machine.service_names_meant(owner, name, image)
+    if len(meant) > 1:
+        raise InvalidValue("name", name, f"expected one with its project: {first_of(meant, NAMED_MAX)}")
+    return service_key(owner, *(meant or [name]))
+
+
+def _key_to_deploy(context: RequestContext, spec: JobSpec) -> str:
+    """Return the key of the service to deploy, in the project that its labels name."""
+    owner, name = named(context)
+    return service_key(
+        owner, name if context.forwarded else context.services.services.machine.service_to_deploy(owner, name, spec)
+    )
+
+
+def named(context: RequestContext) -> tuple[str, str]:
+    return context.owner_named(), context.path("name")[:NAME_LENGTH_MAX]

@@ -1,0 +1,179 @@
+"""Sites: containers that the request door starts on demand; and the applications that they may run.
+
+Any node answers for all sites. Another user's site looks like one that does not exist. Tokens of role door may create
+and see every user's sites, as front ends need to, but nothing else.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+from starlette.responses import Response
+
+from node.api.framework.parameters import OWNER, WAIT, YES, Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import MISSING, Answer, route
+from node.api.jobs.home_directories import is_own
+from node.api.schema.documents import SiteDocument
+from node.api.schema.render import shown
+from node.base.errors import InvalidValue, NotPermitted, UnknownSite
+from node.base.security.tokens import Role
+from node.gateway.proxy.site_builder import build_site
+from node.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
+from scheduler.model.site import SiteView
+from scheduler.sites.hosts import FRONT_END, declared
+
+if TYPE_CHECKING:
+    from node.gateway.sites.directory import SiteDirectory
+
+KEY_LENGTH_MAX = 64
+ASLEEP = Parameter("asleep", YES, "start nothing: the first request does")
+
+
+class ApplicationDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """An application of the catalogue, as its file has it."""
+
+    name: str
+    about: str
+    image: str
+    port: str
+    options: dict[str, list[str]]
+    command: list[str]
+    env: dict[str, str]
+    memory: str
+    cpu: str
+    cpu_limit: str
+    pids: int
+    home: str
+    idle: str
+    frozen: str
+    ready_timeout: str
+    ready_path: str
+    health_path: str
+    health_interval: str
+    min_instances: int
+    answer_timeout: str = ""
+    tmp: str = ""
+    cron: list[str] = []
+    cron_every: str = ""
+
+
+@route("POST /v1/sites", WAIT, ASLEEP, answers=(Answer(SiteDocument), Answer(SiteDocument, 201)), door=True)
+async def want(context: RequestContext, body: SiteRequest) -> Response:
+    """Make a site or change it, and wake it. With wait_s the answer comes once it is awake or the time is over."""
+    wait_s, asleep, sites = context.wait_s(), context.flag("asleep"), context.services.sites
+    check(body)
+    if asleep and wait_s:
+        context.refuse("wait_s", because="a site that stays asleep has no start to wait for")
+    if not _for_all(context) and body.user != context.principal.name:
+        raise NotPermitted(
+            f"only operators and front ends make sites of others; yours are those of user {_me(context)}"
+        )
+    strangers = body.home and not is_own(body.home, body.user)
+    if strangers and not _for_all(context) and not context.services.homes_by_owner:
+        raise InvalidValue("home", body.home, f"expected a folder of yours, such as pool/{body.user}/home")
+    word = FRONT_END if context.principal.role is Role.DOOR else time.time() * (-1 if context.principal.operator else 1)
+    site = declared(build_site(body, context.services.applications), word)
+    known = await _known(sites, body.backend)
+    with context.services.long_polls.by(_me(context)):
+        view = document(await (sites.define(site) if asleep else sites.want(site, wait_s)))
+    return Response(msgspec.json.encode(view), 200 if known else 201, media_type="application/json")
+
+
+@route("GET /v1/sites", OWNER, headers=MISSING, door=True)
+async def list_sites(context: RequestContext) -> list[SiteDocument]:
+    """List the sites of all keepers that answer in time. The others are named in a header."""
+    owner = context.owner_listed(sees_all=_for_all(context))
+    if owner is None:
+        return []
+    views, missing = await context.services.sites.all_of(owner)
+    context.missing += missing
+    return list(map(document, views))
+
+
+@route("GET /v1/sites/{key}", door=True)
+async def show(context: RequestContext) -> SiteDocument:
+    """Show a site."""
+    return document(await _visible(context))
+
+
+@route("DELETE /v1/sites/{key}", door=True)
+async def remove(context: RequestContext) -> SiteDocument:
+    """End a site's container, and forget the site."""
+    return await _steer(context, lambda sites, key: sites.drop(key))
+
+
+@route("POST /v1/sites/{key}/sleep")
+async def sleep(context: RequestContext) -> SiteDocument:
+    """End a site's container now. The next request starts it again."""
+    return await _steer(context, lambda sites, key: sites.sleep(key))
+
+
+@route("POST /v1/sites/{key}/restart")
+async def restart(context: RequestContext) -> SiteDocument:
+    """Have a new container take the place of a site's without a gap, with its image as it is now. A frozen one ends."""
+    return await _steer(context, lambda sites, key: sites.restart(key))
+
+
+@route("POST /v1/sites/{key}/wake", WAIT, door=True)
+async def wake(context: RequestContext) -> SiteDocument:
+    """Start or thaw a site's container. With wait_s the answer comes once it is awake or the time is over."""
+    wait_s = context.wait_s()
+    view = await _visible(context)
+    with context.services.long_polls.by(_me(context)):
+        return document(await context.services.sites.wake(view.key, wait_s))
+
+
+@route("POST /v1/sites/{key}/busy")
+async def busy(context: RequestContext, body: Busy) -> SiteDocument:
+    """Count a site as used for a while."""
+    for_s = busy_s(body)
+    return await _steer(context, lambda sites, key: sites.busy(key, for_s))
+
+
+@route("GET /v1/applications", door=True)
+async def applications(context: RequestContext) -> list[ApplicationDocument]:
+    """List the applications in this node's catalogue."""
+    known = ((name, context.services.applications.get(name)) for name in context.services.applications.names())
+    return [shown(ApplicationDocument, app, name=name, port=str(app.port)) for name, app in known]
+
+
+def document(view: SiteView) -> SiteDocument:
+    times = {"retry_s": round(view.retry_s, 3), "idle_for_s": round(view.idle_for_s, 3)}
+    return shown(SiteDocument, view, job=view.job or None, **times)
+
+
+async def _steer(context: RequestContext, act: Callable[[SiteDirectory, str], Awaitable[SiteView]]) -> SiteDocument:
+    if context.principal.role is Role.DOOR:
+        raise NotPermitted("tokens of role door make, see and wake sites, and no more")
+    view = await _visible(context)
+    return document(await act(context.services.sites, view.key))
+
+
+async def _visible(context: RequestContext) -> SiteView:
+    """Return the site in the path; UnknownSite unless it is there and the caller's to see."""
+    key = context.path("key")
+    if len(key) <= KEY_LENGTH_MAX:
+        view = await _known(context.services.sites, key)
+        if view is not None and (view.owner == _me(context) or _for_all(context)):
+            return view
+    # One text for both: a foreign site must look like none.
+    raise UnknownSite(f"no site {key[:KEY_LENGTH_MAX]}")
+
+
+async def _known(sites: SiteDirectory, key: str) -> SiteView | None:
+    try:
+        return await sites.show(key)
+    except UnknownSite:
+        return None
+
+
+def _me(context: RequestContext) -> str:
+    return context.principal.name
+
+
+def _for_all(context: RequestContext) -> bool:
+    return context.principal.operator or context.principal.role is Role.DOOR

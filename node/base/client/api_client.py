@@ -1,0 +1,280 @@
+"""The HTTP client of the command line and the lab: one request to an agent, over TCP or a unix socket.
+
+It imports very little, because importing an HTTP library takes longer than submitting a job. It knows URLs, tokens and
+problem documents (RFC 9457), but nothing about jobs or nodes. Agents call each other through `node.peers`, which keeps
+connections open.
+
+`Agents` holds the addresses of a cluster's nodes, in order. A request goes to the first one that accepts a connection,
+because any node can serve it. Nothing is sent twice: the next address is tried only while nothing has been sent.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from node.base.client.http_connection import BadAnswer, Connection, Response
+from node.base.client.json_body import encode_body
+from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue, NoAgent
+
+if TYPE_CHECKING:
+    import ssl
+
+CONNECT_TIMEOUT_S = 3.0
+READ_TIMEOUT_S = 60.0
+ANSWER_BYTES_MAX = 256 * 1024 * 1024
+CHUNK_BYTES = 256 * 1024
+JSON, BYTES = {"Content-Type": "application/json"}, {"Content-Type": "application/octet-stream"}
+
+Said = str | int | float | None
+
+
+class AgentAddress(NamedTuple):
+    """Where an agent listens. Exactly one of `socket_path` and `host` is set; `label` is what people wrote.
+
+    `tls`: it speaks HTTPS there.
+    """
+
+    label: str
+    host: str = ""
+    port: int = 0
+    socket_path: str = ""
+    tls: bool = False
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: Mapping[str, str]  # names in lower case
+    body: bytes
+
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+    @property
+    def missing(self) -> str:
+        """The nodes that did not tell their part of the answer, with commas between."""
+        return self.headers.get("x-fofoca-missing", "")
+
+
+def url_of(text: str) -> str:
+    """Return an agent's address as a URL, also where a part of one is written: `n1`, `n1:8642`, `fd77::1`, a path."""
+    text = text.strip()
+    if text and "://" not in text:
+        bare = text.count(":") > 1 and not text.startswith("[")
+        text = f"unix://{text}" if text.startswith("/") else f"http://[{text}]" if bare else f"http://{text}"
+    return text.rstrip("/")
+
+
+def parse_address(text: str) -> AgentAddress:
+    """`[http[s]://]HOST[:PORT]` or `unix:///PATH`. Raises InvalidValue."""
+    from urllib.parse import urlsplit
+
+    parts = urlsplit(url_of(text))
+    if parts.scheme == "unix" and parts.path and not parts.netloc:
+        return AgentAddress(label=text, socket_path=parts.path)
+    try:
+        host, port = parts.hostname, parts.port
+    except ValueError:
+        host, port = None, None
+    if parts.scheme not in ("http", "https") or not host or parts.path not in ("", "/"):
+        raise InvalidValue("node-api", text, "expected an agent's address: http[s]://HOST:PORT or unix:///PATH")
+    return AgentAddress(label=text, host=host, port=port or 8642, tls=parts.scheme == "https")
+
+
+def _connect(address: AgentAddress, ca_file: str | None) -> socket.socket:
+    if address.socket_path:
+        connected = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            connected.settimeout(CONNECT_TIMEOUT_S)
+            connected.connect(address.socket_path)
+        except OSError:
+            connected.close()
+            raise
+        return connected
+    connected = socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S)
+    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if not address.tls:
+        return connected
+    try:
+        return _trusted(ca_file).wrap_socket(connected, server_hostname=address.host)
+    except OSError:
+        connected.close()
+        raise
+
+
+def _trusted(ca_file: str | None) -> ssl.SSLContext:
+    """Return a TLS context that trusts a file's authorities, else this host's. Raises InvalidValue."""
+    import ssl
+
+    from node.base.http.trust import trusting
+
+    try:
+        return trusting(ca_file)
+    except OSError as error:
+        why = "it has none" if isinstance(error, ssl.SSLError) else f"it cannot be read: {error.strerror}"
+        raise InvalidValue("ca-file", ca_file, f"expected a file with certificates to trust (PEM); {why}") from None
+
+
+class Agents:
+    """The addresses of one cluster and the token to send. `ca_file`: the authorities to trust for HTTPS.
+
+    `advice`: what to tell the user if no agent answers.
+    """
+
+    def __init__(
+        self, places: Iterable[AgentAddress], token: str | None, ca_file: str | None = None, advice: str = ""
+    ) -> None:
+        self.places = tuple(places)
+        self._advice = advice
+        self._ca_file = ca_file
+        self._token = token and token.strip()  # a token read from a file often ends in a newline
+
+    def showing(self, token: str) -> Agents:
+        """Return the same addresses with another token."""
+        return Agents(self.places, token, self._ca_file, self._advice)
+
+    # A body goes as JSON. `query`: parameters; those that are None are left out.
+
+    def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: Said) -> Answer:
+        return self._request("GET", target(path, query), None, read_timeout_s, {})
+
+    def post(self, path: str, body: Any, **query: Said) -> Answer:
+        return self.request("POST", target(path, query), body)
+
+    def put(self, path: str, body: Any, **query: Said) -> Answer:
+        return self.request("PUT", target(path, query), body)
+
+    def patch(self, path: str, body: Any, **query: Said) -> Answer:
+        return self.request("PATCH", target(path, query), body)
+
+    def delete(self, path: str, **query: Said) -> Answer:
+        return self.request("DELETE", target(path, query))
+
+    def request(self, method: str, path: str, body: Any = None) -> Answer:
+        content, headers = (None, {}) if body is None else (encode_body(body), JSON)
+        return self._request(method, path, content, READ_TIMEOUT_S, headers)
+
+    def post_bytes(self, path: str, body: bytes, **query: Said) -> Answer:
+        return self._request("POST", target(path, query), body, READ_TIMEOUT_S, BYTES)
+
+    def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> Answer:
+        """Send a body of unknown length as it comes (chunked)."""
+        return self._request("PUT", path, chunks, read_timeout_s, BYTES)
+
+    def get_stream(self, path: str, read_timeout_s: float, **query: Said) -> Iterator[bytes]:
+        """The body in pieces of at most CHUNK_BYTES. Raises ApiProblem before the first piece."""
+        yield from self._stream("GET", target(path, query), None, read_timeout_s, {})
+
+    def post_stream(self, path: str, body: Any, read_timeout_s: float) -> Iterator[bytes]:
+        """The answer to a JSON body, in pieces as they come. Raises ApiProblem before the first piece."""
+        yield from self._stream("POST", path, encode_body(body), read_timeout_s, JSON)
+
+    def _stream(
+        self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
+    ) -> Iterator[bytes]:
+        connection, response, label = self._send(method, path, body, read_timeout_s, headers)
+        try:
+            if response.status >= 400:
+                raise _refusal(response.status, response.read(ANSWER_BYTES_MAX))
+            while chunk := response.piece(CHUNK_BYTES):
+                yield chunk
+        except (OSError, BadAnswer) as error:
+            raise AgentUnreachable(label, f"the connection broke ({_reason(error)})") from error
+        finally:
+            connection.close()
+
+    def _request(self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]) -> Answer:
+        connection, response, label = self._send(method, path, body, read_timeout_s, headers)
+        try:
+            data = response.read(ANSWER_BYTES_MAX)
+        except (OSError, BadAnswer) as error:
+            raise AgentUnreachable(label, f"the connection broke ({_reason(error)})") from error
+        finally:
+            connection.close()
+        if response.status >= 400:
+            raise _refusal(response.status, data)
+        return Answer(response.status, response.fields, data)
+
+    def _send(
+        self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
+    ) -> tuple[Connection, Response, str]:
+        connected, address = self._open()
+        connected.settimeout(read_timeout_s)
+        connection = Connection(connected)
+        if self._token:
+            headers = {**headers, "Authorization": f"Bearer {self._token}"}
+        if address.host:
+            host = f"[{address.host}]" if ":" in address.host else address.host
+            headers = {"Host": f"{host}:{address.port}", **headers}
+        try:
+            connection.request(method, path, body, headers)
+            return connection, connection.answer(), address.label
+        except TimeoutError as error:
+            connection.close()
+            raise AgentUnreachable(address.label, f"no answer within {read_timeout_s:g} s") from error
+        except (OSError, BadAnswer) as error:
+            connection.close()
+            raise AgentUnreachable(address.label, f"the connection broke ({_reason(error)})") from error
+        except BaseException:
+            connection.close()
+            raise
+
+    def _open(self) -> tuple[socket.socket, AgentAddress]:
+        failure: OSError | None = None
+        for address in self.places:
+            try:
+                return _connect(address, self._ca_file), address
+            except OSError as error:
+                failure = error
+        labels = [address.label for address in self.places]
+        tried = ", ".join(labels[:3]) + (", ..." if len(labels) > 3 else "")
+        why = _reason(failure) if failure else "no address is known"
+        raise NoAgent(tried, f"{why}; {self._advice}" if self._advice else why)
+
+
+def lines_of(pieces: Iterable[bytes]) -> Iterator[str]:
+    """Yield the whole lines of an answer that comes in pieces."""
+    rest = b""
+    for piece in pieces:
+        *lines, rest = (rest + piece).split(b"\n")
+        yield from (line.decode() for line in lines)
+
+
+def target(path: str, query: Mapping[str, Said]) -> str:
+    said = {name: str(value) for name, value in query.items() if value is not None}
+    if not said:
+        return path
+    from urllib.parse import quote
+
+    return path + "?" + "&".join(f"{name}={quote(value, safe='')}" for name, value in said.items())
+
+
+def _refusal(status: int, body: bytes) -> ApiProblem:
+    try:
+        document = json.loads(body)
+    except ValueError:
+        document = None
+    if not isinstance(document, dict):
+        document = {"title": _phrase(status)}
+    return ApiProblem(status, document)
+
+
+def _phrase(status: int) -> str:
+    from http import HTTPStatus
+
+    return HTTPStatus(status).phrase if status in set(HTTPStatus) else f"HTTP status {status}"
+
+
+def _reason(error: Exception) -> str:
+    """Describe an error in words. TLS errors are recognised by their fields, because importing ssl takes long."""
+    if isinstance(error, FileNotFoundError):
+        return "no such socket"
+    if distrust := getattr(error, "verify_message", ""):
+        return f"its certificate is not trusted: {distrust}; --ca-file or FOFOCA_CA_FILE name whom to trust"
+    if getattr(error, "reason", "") == "WRONG_VERSION_NUMBER":
+        return "it does not speak TLS; say http://"
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror.lower()
+    return str(error) or type(error).__name__

@@ -1,0 +1,133 @@
+"""The agent's configuration: a TOML file, every field declared once with meaning, trade-off, default and bound.
+
+Owns what an operator may set, and the relations between settings; does not know which part uses them. docs/config.md is
+generated from these declarations (node/base/config/reference.py). An error is one line that names the field, the
+value and
+what would be right (InvalidConfig).
+"""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from node.base.config.api import ApiSection
+from node.base.config.gateway import DoorSection
+from node.base.config.host import USERS_SOCKET, HostSection
+from node.base.config.ledger import LedgerSection
+from node.base.config.limits import LimitsSection
+from node.base.config.notify import NotifySection
+from node.base.config.section import Section, unknown_key
+from node.base.config.sections import (
+    ClusterSection,
+    EventsSection,
+    FilesSection,
+    GossipSection,
+    ImagesSection,
+    LoggingSection,
+    NetworkSection,
+    NodeSection,
+    ResourcesSection,
+    RuntimeSection,
+    SchedulingSection,
+    SecuritySection,
+    host_name,
+    is_loopback,
+    split_address,
+)
+from node.base.errors import InvalidConfig
+from node.base.notation.toml_files import read_toml
+from node.base.security.keys import ClusterKeys, read_keys
+from scheduler.text_encoding import BadText
+
+
+@dataclass(frozen=True, kw_only=True)
+class AgentConfig:
+    """The whole configuration; relations between sections are checked at construction (InvalidConfig)."""
+
+    node: NodeSection = field(default_factory=NodeSection)
+    cluster: ClusterSection = field(default_factory=ClusterSection)
+    gossip: GossipSection = field(default_factory=GossipSection)
+    api: ApiSection = field(default_factory=ApiSection)
+    resources: ResourcesSection = field(default_factory=ResourcesSection)
+    runtime: RuntimeSection = field(default_factory=RuntimeSection)
+    network: NetworkSection = field(default_factory=NetworkSection)
+    images: ImagesSection = field(default_factory=ImagesSection)
+    ledger: LedgerSection = field(default_factory=LedgerSection)
+    scheduler: SchedulingSection = field(default_factory=SchedulingSection)
+    files: FilesSection = field(default_factory=FilesSection)
+    host: HostSection = field(default_factory=HostSection)
+    notify: NotifySection = field(default_factory=NotifySection)
+    security: SecuritySection = field(default_factory=SecuritySection)
+    limits: LimitsSection = field(default_factory=LimitsSection)
+    door: DoorSection = field(default_factory=DoorSection)
+    events: EventsSection = field(default_factory=EventsSection)
+    log: LoggingSection = field(default_factory=LoggingSection)
+
+    def __post_init__(self) -> None:
+        if self.cluster.key_file is None:
+            for name, host in (("gossip.host", self.gossip.host), ("api.host", self.api.host)):
+                if not is_loopback(host):
+                    raise InvalidConfig(name, host, "expected a loopback address, or cluster.key_file to be set")
+        if self.door.listen is not None:
+            split_address("door.listen", self.door.listen)
+        if len(str(self.socket_path)) > 101:
+            raise InvalidConfig("node.data_dir", self.node.data_dir, "expected a shorter path, or api.unix_socket set")
+
+    @property
+    def node_name(self) -> str:
+        return self.node.name or host_name()
+
+    def named(self, name: str) -> AgentConfig:
+        return replace(self, node=replace(self.node, name=name))
+
+    @property
+    def data_dir(self) -> Path:
+        return Path(self.node.data_dir)
+
+    @property
+    def socket_path(self) -> Path:
+        return Path(self.api.unix_socket) if self.api.unix_socket else self.data_dir / "run" / "api.sock"
+
+    @property
+    def users_socket(self) -> Path | None:
+        if self.host.users == ():
+            return None
+        if self.host.socket:
+            return Path(self.host.socket)
+        return Path(USERS_SOCKET) if self.node.data_dir == NodeSection().data_dir else None
+
+    @property
+    def key_file(self) -> Path | None:
+        return None if self.cluster.key_file is None else Path(self.cluster.key_file)
+
+    def cluster_keys(self) -> ClusterKeys | None:
+        """Return the cluster's keys, None where the node has none; InvalidConfig if the file is not as it should be."""
+        return None if self.key_file is None else read_keys(self.key_file)
+
+
+def load(path: Path) -> AgentConfig:
+    try:
+        tables = read_toml(path)
+    except OSError as error:
+        raise InvalidConfig("config", str(path), f"expected a readable file ({error.strerror})") from None
+    except BadText as error:
+        raise InvalidConfig("config", str(path), f"expected TOML: {error}") from None
+    return from_tables(tables)
+
+
+def from_tables(tables: Mapping[str, Any]) -> AgentConfig:
+    sections = {section.section: section for section in all_sections()}
+    values: dict[str, Any] = {}
+    for name, table in tables.items():
+        if name not in sections:
+            raise InvalidConfig(name, table, unknown_key(name, list(sections)))
+        values[name] = sections[name].read(table)
+    return AgentConfig(**values)
+
+
+def all_sections() -> list[type[Section]]:
+    return list(typing.get_type_hints(AgentConfig).values())

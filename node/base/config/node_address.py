@@ -1,0 +1,38 @@
+"""Determines the default of `node.address` for an agent that listens on all addresses."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+
+from node.base.config.agent import AgentConfig
+from node.base.config.sections import is_loopback, split_address
+from node.base.errors import InvalidConfig
+
+WILDCARD_FAMILIES = {"0.0.0.0": socket.AF_INET, "::": socket.AF_INET6}  # noqa: S104 (only compared)
+
+
+def with_node_address(config: AgentConfig) -> AgentConfig:
+    """Return the configuration with `node.address` set, if it is unset and `gossip.host` is a wildcard.
+
+    The address is the source address of the route to the first usable seed. A loopback address is the last choice,
+    because a host's own name often resolves to one. No packet is sent to a seed. Raises InvalidConfig.
+    """
+    family = WILDCARD_FAMILIES.get(config.gossip.host)
+    if config.node.address or family is None:
+        return config
+    address, failure = "", "cluster.seeds is empty"
+    for seed in config.cluster.seeds:
+        try:
+            with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.connect(split_address("cluster.seeds", seed))
+                address = probe.getsockname()[0]
+        except OSError as error:
+            failure = f"there is no route to the seed {seed} ({error.strerror})"
+            continue
+        if not is_loopback(address):
+            break
+    if not address:
+        reason = f"gossip.host is {config.gossip.host} and {failure}"
+        raise InvalidConfig("node.address", "", f"set it to the address at which other nodes reach this one: {reason}")
+    return replace(config, node=replace(config.node, address=address))

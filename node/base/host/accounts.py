@@ -1,0 +1,114 @@
+"""Looks up this host's accounts: which one a local caller has, whether it may use the cluster, and whether another
+host's is the same.
+
+Asks the host's account database, which may be a server far away: blocking, for threads, and remembered for a moment.
+"""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from node.base.host.durable_file import text_of
+from node.base.host.errors import HostError
+from scheduler.model.spec.user import GROUPS_MAX, HostUser
+
+NOBODY = 65_534
+REMEMBERED_S = 10.0
+REMEMBERED_MAX = 4_096
+LOGIN_DEFS = Path("/etc/login.defs")
+
+
+class OtherAccount(HostError):
+    """A job's user has no account on this host, or its name or id belongs to another one."""
+
+
+class Accounts:
+    """The accounts that an operator lets use a node. `allowed`: names, and groups as @NAME; None: ordinary accounts.
+
+    `is_container`: whether containers run under an id, which then identifies no account.
+    """
+
+    def __init__(
+        self, allowed: Sequence[str] | None = None, is_container: Callable[[int], bool] = lambda _: False
+    ) -> None:
+        self._allowed = allowed
+        self._is_container = is_container
+        self._first_ordinary = _first_ordinary() if allowed is None else 0
+        self._known: OrderedDict[int, tuple[float, HostUser | None]] = OrderedDict()
+        self._same: dict[tuple[str, int], float] = {}
+
+    def find(self, uid: int) -> HostUser | None:
+        """Return the account of a uid, None for one that may not use this node, or does not exist."""
+        now = time.monotonic()
+        known = self._known.get(uid)
+        if known is not None and now - known[0] < REMEMBERED_S:
+            return known[1]
+        entry = self._known[uid] = (now, self._look_up(uid))
+        self._known.move_to_end(uid)
+        if len(self._known) > REMEMBERED_MAX:
+            self._known.popitem(last=False)
+        return entry[1]
+
+    def check_same(self, user: HostUser) -> None:
+        """Raise OtherAccount unless the account of another host is the same one here."""
+        try:
+            here = pwd.getpwnam(user.name)
+        except KeyError:
+            raise OtherAccount(f"this host has no account {user.name}") from None
+        if here.pw_uid != user.uid:
+            raise OtherAccount(f"the account {user.name} has uid {here.pw_uid} here, not {user.uid}")
+        if len(self._same) >= REMEMBERED_MAX:
+            self._same.clear()
+        self._same[user.name, user.uid] = time.monotonic()
+
+    def was_same(self, user: HostUser) -> bool:
+        """Whether that was so a moment ago. Does not block."""
+        return time.monotonic() - self._same.get((user.name, user.uid), -REMEMBERED_S) < REMEMBERED_S
+
+    def _look_up(self, uid: int) -> HostUser | None:
+        account = _account(uid) if not self._is_container(uid) else None
+        return account if account is not None and self._may(account) else None
+
+    def _may(self, account: HostUser) -> bool:
+        if account.uid == 0:
+            return True
+        if self._allowed is None:
+            return account.uid >= self._first_ordinary and account.uid != NOBODY
+        groups = {_group_id(name[1:]) for name in self._allowed if name.startswith("@")}
+        return account.name in self._allowed or bool(groups & {account.gid, *account.groups})
+
+
+def _account(uid: int) -> HostUser | None:
+    try:
+        entry = pwd.getpwuid(uid)
+    except KeyError:
+        return None
+    groups = os.getgrouplist(entry.pw_name, entry.pw_gid)[:GROUPS_MAX]
+    return HostUser(
+        name=entry.pw_name,
+        uid=uid,
+        gid=entry.pw_gid,
+        groups=tuple(groups),
+        home=entry.pw_dir or "/",
+        shell=entry.pw_shell or "/bin/sh",
+    )
+
+
+def _group_id(name: str) -> int:
+    try:
+        return grp.getgrnam(name).gr_gid
+    except KeyError:
+        return -1
+
+
+def _first_ordinary() -> int:
+    """The first uid that useradd(8) gives to people."""
+    lines = [line.split() for line in text_of(LOGIN_DEFS).splitlines()]
+    first_uid = next((words[1] for words in lines if len(words) > 1 and words[0] == "UID_MIN"), "1000")
+    return int(first_uid) if first_uid.isdigit() else 1000

@@ -1,0 +1,71 @@
+"""Keeps a node's devices up to date while the agent runs.
+
+Vendors' toolkits write their CDI specs and create device files during boot, possibly after the agent has started. They
+rewrite the specs after a driver upgrade.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+
+import trio
+
+from node.base import logs
+from node.base.host.devices.cdi import FOLDERS, read_kinds, spec_files
+from node.base.host.devices.device_instances import Instances, amounts, read_instances
+from node.base.host.errors import HostError
+
+POLL_INTERVAL_S = 5.0
+DEVICE_DIRECTORIES = (Path("/dev"), Path("/dev/dri"), Path("/dev/nvidia-caps"))
+
+log = logs.get("devices")
+
+
+class DeviceWatch:
+    """Reads the devices again whenever a CDI spec or a device directory changes, or a mounted library disappears.
+
+    `extra` and `find` are passed to `read_instances`.
+    """
+
+    def __init__(self, extra: Mapping[str, str], *, find: bool, folders: Sequence[Path] = FOLDERS) -> None:
+        self._extra = extra
+        self._find = find
+        self._folders = folders
+        self._versions: dict[Path, tuple[int, ...]] = {}
+        self.instances: Instances = {}
+        self.instances = self._read_if_changed()
+
+    async def run(self, apply: Callable[[Instances], Awaitable[None]]) -> None:
+        """Call `apply` after each change, until cancelled. If it raises HostError, the next poll retries it."""
+        if not self._find and all(text.isdigit() for text in self._extra.values()):
+            return
+        while True:
+            await trio.sleep(POLL_INTERVAL_S)
+            try:
+                instances = await trio.to_thread.run_sync(self._read_if_changed, abandon_on_cancel=True)
+                if instances != self.instances:
+                    await apply(instances)
+                    self.instances = instances
+                    log.info("this node's devices have changed", offered=str(amounts({}, instances)))
+            except (HostError, OSError) as error:
+                self._versions = {}
+                log.warning("cannot update this node's devices", why=str(error))
+
+    def _read_if_changed(self) -> Instances:
+        versions = {path: _version(path) for path in (*spec_files(self._folders), *DEVICE_DIRECTORIES)}
+        mounted = {file.path for each in self.instances.values() for one in each for file in one.edits.files}
+        if versions == self._versions and all(map(os.path.exists, mounted)):
+            return self.instances
+        self._versions = versions
+        return read_instances(self._extra, read_kinds(self._folders), find=self._find)
+
+
+def _version(path: Path) -> tuple[int, ...]:
+    """Return a value that changes with the file. It is empty for a file that is missing or inaccessible."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return ()
+    return status.st_ino, status.st_size, status.st_ctime_ns

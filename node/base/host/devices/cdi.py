@@ -1,0 +1,226 @@
+"""Reads descriptions of devices in the format of the Container Device Interface (CDI), up to 1.0.
+
+Hooks are programs that would run as root on the host, so they are never run. NVIDIA's `create-symlinks` hook is
+emulated with bind mounts. Every edit that has no equivalent is reported in the log.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import stat
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from node.base import logs
+
+FOLDERS = (Path("/etc/cdi"), Path("/var/run/cdi"))
+"""The second folder takes precedence, as it is written anew at every start."""
+SUFFIXES = (".json", ".yaml", ".yml")
+FILE_BYTES_MAX = 4 << 20
+KIND = r"[A-Za-z][A-Za-z0-9.-]{0,62}/[A-Za-z][A-Za-z0-9_-]{0,62}"
+DEVICE = r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,62}"
+COVERED_HOOKS = frozenset({"update-ldcache", "chmod", "disable-device-node-modification"})
+"""Hooks with an equivalent. LD_LIBRARY_PATH lists the libraries, and devices are open to all users of the container,
+which cannot create or modify device files."""
+SYMLINK_HOOK = "create-symlinks"
+UNSUPPORTED_EDITS = ("intelRdt", "netDevices")
+
+log = logs.get("devices")
+
+
+class Device(msgspec.Struct, frozen=True):
+    """A device file of the host that a container may use: `rule` as in "c 10:229 rwm".
+
+    `target`: where it is inside, if not there, too. `open`: to all users inside, whatever its mode on the host.
+    """
+
+    path: Path
+    rule: str
+    target: str = ""
+    open: bool = False
+
+
+class HostFile(msgspec.Struct, frozen=True):
+    """A file or folder of the host that is shown inside, to be read."""
+
+    path: Path
+    target: str
+
+
+class Edits(msgspec.Struct, frozen=True):
+    """What a device adds to its container: device files, mounts and variables."""
+
+    devices: tuple[Device, ...] = ()
+    files: tuple[HostFile, ...] = ()
+    env: tuple[tuple[str, str], ...] = ()
+
+    def __add__(self, other: Edits) -> Edits:
+        return Edits(
+            tuple(dict.fromkeys((*self.devices, *other.devices))),
+            tuple(dict.fromkeys((*self.files, *other.files))),
+            tuple({**dict(self.env), **dict(other.env)}.items()),
+        )
+
+
+class Kind(msgspec.Struct, frozen=True):
+    """Devices of a maker and a class, such as nvidia.com/gpu; `common` goes with each of them."""
+
+    common: Edits = msgspec.field(default_factory=Edits)
+    devices: Mapping[str, Edits] = msgspec.field(default_factory=dict)
+
+    def single(self) -> list[str]:
+        """Return the names of single devices, each once: toolkits name them by number and by UUID, and all together."""
+        by_files: dict[frozenset[str], str] = {}
+        for name, edits in self.devices.items():
+            files = frozenset(str(each.path) for each in edits.devices)
+            known = by_files.get(files, name)
+            by_files[files] = min(known, name, key=lambda each: (len(each), each))
+        all_files = list(by_files)
+        return sorted(
+            (name for files, name in by_files.items() if files and not any(other < files for other in all_files)),
+            key=_in_order,
+        )
+
+
+def _in_order(name: str) -> list[tuple[int, str]]:
+    """Let 10 come after 9."""
+    return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", name)]
+
+
+def read_kinds(folders: Sequence[Path] = FOLDERS) -> dict[str, Kind]:
+    """Return all that is described on this host; a file that can't be read is logged, and left out."""
+    kinds: dict[str, Kind] = {}
+    for path in spec_files(folders):
+        skipped: set[str] = set()
+        try:
+            name, kind = _kind(_parsed(path), skipped)
+        except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
+            log.warning("a description of devices can't be read", path=str(path), why=f"{error}")
+            continue
+        if skipped:
+            log.warning("parts of a CDI spec are not applied", path=str(path), skipped="; ".join(sorted(skipped)))
+        known = kinds.get(name, Kind())
+        kinds[name] = Kind(known.common + kind.common, {**known.devices, **kind.devices})
+    return kinds
+
+
+def spec_files(folders: Sequence[Path]) -> list[Path]:
+    """Return the CDI specs in these directories, in order of increasing precedence."""
+    return [each for folder in folders for each in sorted(folder.glob("*")) if each.suffix in SUFFIXES]
+
+
+def _parsed(path: Path) -> Any:
+    if path.stat().st_size > FILE_BYTES_MAX:
+        raise ValueError(f"it has more than {FILE_BYTES_MAX >> 20} MiB")
+    if path.stat().st_uid != 0 and os.geteuid() == 0:
+        raise ValueError("it is not root's")
+    text = path.read_text()
+    if path.suffix == ".json":
+        return json.loads(text)
+    import yaml  # few hosts have any
+
+    try:
+        return yaml.safe_load(text)
+    except yaml.YAMLError as error:
+        raise ValueError(str(error)) from None
+
+
+def _kind(document: Mapping[str, Any], skipped: set[str]) -> tuple[str, Kind]:
+    """Return the name and devices of a spec. Edits that cannot be applied are described in `skipped`."""
+    name = document["kind"]
+    if re.fullmatch(KIND, name, re.ASCII) is None:
+        raise ValueError(f"its kind is {name!r}")
+    common = _edits(document.get("containerEdits") or {}, (), skipped)
+    devices = {
+        str(each["name"]): _edits(each.get("containerEdits") or {}, common.files, skipped)
+        for each in document["devices"]
+    }
+    return name, Kind(common, devices)
+
+
+def _edits(table: Mapping[str, Any], common: Sequence[HostFile], skipped: set[str]) -> Edits:
+    variables = (each.partition("=") for each in table.get("env") or ())
+    files = tuple(_files(table.get("mounts") or (), skipped))
+    links = dict(_requested_links(table.get("hooks") or (), skipped))
+    skipped.update(f"{key} is not supported" for key in UNSUPPORTED_EDITS if table.get(key))
+    return Edits(
+        tuple(filter(None, map(_device, table.get("deviceNodes") or ()))),
+        (*files, *_linked_files(links, (*common, *files), skipped)),
+        tuple((name, value) for name, _, value in variables),
+    )
+
+
+def _requested_links(hooks: Sequence[Mapping[str, Any]], skipped: set[str]) -> Iterator[tuple[str, str]]:
+    """Yield the path and the absolute target of each link that a hook would create in the container."""
+    for hook in hooks:
+        program, *arguments = hook.get("args") or (hook["path"],)
+        # The toolkit's hooks are called as `nvidia-cdi-hook NAME` or `nvidia-ctk hook NAME`.
+        name = next((each for each in arguments if each != "hook"), "")
+        if name == SYMLINK_HOOK:
+            for word in (each.removeprefix("--link=") for each in arguments if "::" in each):
+                target, _, link = word.partition("::")
+                yield os.path.normpath(link), os.path.normpath(os.path.join(os.path.dirname(link), target))
+        elif name not in COVERED_HOOKS:
+            skipped.add(f"the hook {f'{program} {name}'.strip()} is not run")
+
+
+def _linked_files(links: Mapping[str, str], mounted: Sequence[HostFile], skipped: set[str]) -> Iterator[HostFile]:
+    """Yield a mount for each link that leads to a mounted file, directly or through other links."""
+    sources = {os.path.normpath(each.target): each.path for each in mounted}
+    for link in links:
+        if link in sources:
+            continue
+        target = link
+        for _ in links:  # bounded, because links may form a cycle
+            if target not in sources:
+                target = links.get(target, target)
+        if target in sources and os.path.isabs(link):
+            yield HostFile(sources[target], link)
+        else:
+            skipped.add(f"the link {link} does not lead to a mounted file")
+
+
+def _device(node: Mapping[str, Any]) -> Device | None:
+    return device_file(node.get("hostPath") or node["path"], node["path"], node.get("permissions") or "rw")
+
+
+def device_file(path: str, target: str = "", access: str = "rw") -> Device | None:
+    """Return a device file of the host; None, and a word in the log, if it isn't there or is none."""
+    try:
+        status = os.stat(path)
+    except OSError as error:
+        log.warning("a device file is not offered", path=path, why=error.strerror)
+        return None
+    letter = "b" if stat.S_ISBLK(status.st_mode) else "c" if stat.S_ISCHR(status.st_mode) else ""
+    if not letter:
+        log.warning("a device file is not offered", path=path, why="it is no device")
+        return None
+    ordered = "".join(each for each in "rwm" if each in access)
+    rule = f"{letter} {os.major(status.st_rdev)}:{os.minor(status.st_rdev)} {ordered}"
+    return Device(Path(path), rule, target or path, open=True)
+
+
+def _files(mounts: Sequence[Mapping[str, Any]], skipped: set[str]) -> Iterator[HostFile]:
+    """Yield what is mounted, and a library under the other names that it has on the host, by which programs know it."""
+    for each in mounts:
+        path, target = each["hostPath"], each["containerPath"]
+        if (each.get("type") or "bind") not in ("bind", "none"):
+            skipped.add(f"{target} is not a bind mount")
+            continue
+        if not os.path.exists(path):
+            skipped.add(f"{path} does not exist")
+            continue
+        yield HostFile(Path(path), target)
+        if ".so" in os.path.basename(path):
+            yield from (HostFile(Path(path), os.path.join(os.path.dirname(target), name)) for name in _links_to(path))
+
+
+def _links_to(path: str) -> list[str]:
+    folder, stem = os.path.dirname(path), os.path.basename(path).partition(".so")[0]
+    links = (each for each in os.scandir(folder) if each.name.startswith(f"{stem}.so") and each.is_symlink())
+    return sorted(each.name for each in links if os.path.realpath(each.path) == os.path.realpath(path))

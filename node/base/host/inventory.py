@@ -1,0 +1,145 @@
+"""Measures this host: what it has, what it offers, what is used, and what is under pressure.
+
+Owns the measuring; decides nothing. Sampling takes some 0.1 ms, so it may be done on the loop; it goes on all the time,
+so the kernel's files are read by the plainest calls there are.
+`used` here is the whole host's, other programs included; what a node's own containers use comes from their cgroups.
+PSI is described in the kernel's Documentation/accounting/psi.rst.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from node.base.host.agent_limits import AgentLimits, read_agent_limits
+from node.base.host.errors import HostError
+from scheduler.model.resources import Resources
+
+
+class Inventory(msgspec.Struct, frozen=True):
+    """The capacity and platform of a node. Only its devices can change while the agent runs."""
+
+    capacity: Resources
+    allocatable: Resources
+    labels: tuple[tuple[str, str], ...]
+    """kernel, arch, cgroup (v1, v2, hybrid, none), runtime; sorted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pressure:
+    """Percent of the last ten seconds in which some task waited for the resource."""
+
+    cpu: float
+    memory: float
+    io: float
+
+
+MEMINFO, STAT, PRESSURE = Path("/proc/meminfo"), Path("/proc/stat"), Path("/proc/pressure")
+FILE_BYTES = 16_384
+"""More than any of these files has, of which the first lines tell."""
+CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
+
+
+def take_inventory(
+    as_set: Resources,
+    reserve: Resources,
+    extra: Mapping[str, int],
+    runtime: str,
+    agent_limits: AgentLimits | None = None,
+) -> Inventory:
+    """Measure what is not set (0), on a host that has so much of `extra` besides; HostError if the reserve leaves
+    nothing to offer."""
+    agent_limits = agent_limits or read_agent_limits()
+    capacity = Resources(
+        as_set.cpu_milli or _least(len(os.sched_getaffinity(0)) * 1000, agent_limits.cpu_milli),
+        as_set.memory_bytes or _least(_memory_bytes()["MemTotal"], agent_limits.memory_bytes),
+        tuple(sorted((name, amount) for name, amount in extra.items() if amount)),
+    )
+    allocatable = capacity - reserve
+    for name, offered in allocatable.items():
+        if offered <= 0:
+            raise HostError(
+                f"{name}: the reserve ({capacity.get(name) - offered}) leaves nothing of the capacity"
+                f" ({capacity.get(name)}); lower the reserve in [resources]"
+            )
+    labels = {
+        "kernel": platform.release(),
+        "arch": platform.machine(),
+        "cgroup": agent_limits.layout,
+        "runtime": runtime,
+    }
+    return Inventory(capacity, allocatable, tuple(sorted(labels.items())))
+
+
+def _least(measured: int, limit: int | None) -> int:
+    return measured if limit is None else min(measured, limit)
+
+
+class UsageSampler:
+    """Measures the host's use; CPU needs two samples, so the first one counts from the making of the sampler."""
+
+    def __init__(self) -> None:
+        self._busy_s, self._at_s = _busy_s(), time.monotonic()
+        self._cpu_milli = 0
+
+    def sample(self) -> Resources:
+        """Measure now; CPU is the mean since the sample before."""
+        memory = _memory_bytes()
+        return Resources(self._sample_cpu_milli(), memory["MemTotal"] - memory["MemAvailable"])
+
+    def _sample_cpu_milli(self) -> int:
+        busy_s, at_s = _busy_s(), time.monotonic()
+        # The kernel counts in hundredths of a second: what lies closer together says nothing.
+        if at_s - self._at_s >= 0.1:
+            self._cpu_milli = max(0, round((busy_s - self._busy_s) / (at_s - self._at_s) * 1000))
+            self._busy_s, self._at_s = busy_s, at_s
+        return self._cpu_milli
+
+
+def read_pressure(folder: Path = PRESSURE, ending: str = "") -> Pressure | None:
+    """Return how much is waited for on this host, or in a control group; None where the kernel does not say."""
+    try:
+        return Pressure(*(_some_avg10(f"{folder}/{name}{ending}") for name in ("cpu", "memory", "io")))
+    except OSError:
+        return None  # switched off or not built in
+
+
+def swap_bytes() -> int:
+    """Return how much memory can be written out on this host."""
+    return _memory_bytes()["SwapTotal"]
+
+
+def available_bytes(meminfo: Path = MEMINFO) -> int:
+    """Return how much memory can still be had on this host, by writing some of it out as well."""
+    memory = _memory_bytes(meminfo)
+    return memory["MemAvailable"] + memory["SwapFree"]
+
+
+def _memory_bytes(meminfo: Path = MEMINFO) -> dict[str, int]:
+    fields = (line.split() for line in _read(meminfo).splitlines())
+    return {field[0][:-1]: int(field[1]) << 10 for field in fields}
+
+
+def _busy_s() -> float:
+    """Return for how long this host's processors have worked, for its guests as well."""
+    user, nice, system, _idle, _waiting, *interrupts = map(int, _read(STAT).partition("\n")[0].split()[1:9])
+    return (user + nice + system + sum(interrupts)) / CLOCK_TICKS
+
+
+def _some_avg10(path: str) -> float:
+    """Return avg10 of a line like `some avg10=0.12 avg60=0.05 avg300=0.01 total=1234`."""
+    return float(_read(path).split(maxsplit=2)[1].removeprefix("avg10="))
+
+
+def _read(path: str | Path) -> str:
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(descriptor, FILE_BYTES).decode("ascii")
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,176 @@
+"""Prepares images as layers of overlayfs, owned by a container's ids through idmapped mounts or copies.
+
+Owns: which of the two this host can have, tried and not guessed from version numbers, since distributions take what
+they need from newer kernels. overlayfs takes idmapped layers from Linux 5.19 on; btrfs can be idmapped from 5.15,
+tmpfs from 6.3, NFS not at all (mount_setattr(2)). May not know: containers, LXC.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+
+from node.base.host.durable_file import held
+from node.base.host.errors import HostError
+from node.base.host.mounts import mount_calls
+from node.base.host.mounts.idmap import IdMaps, MountError, keep_own
+
+PROBED_IDS = keep_own(100_000, 65_536)
+LAYERS = ("image", "shown", "upper", "work", "merged")
+TRIAL_DIRECTORY = "directory"
+USER_XATTR = "userxattr"
+OVERLAY_OPTIONS = (f"{USER_XATTR},uuid=null", USER_XATTR)
+"""Mount options for a root file system in a user namespace, in order of preference.
+
+In a user namespace overlayfs cannot write `trusted.*` attributes. Without `userxattr` (Linux 5.11), removing or
+renaming a directory fails with EIO or EXDEV. Since Linux 6.6, overlayfs also stores a UUID in a new upper layer, which
+then looks modified and cannot be reused. `uuid=null` prevents that. Older kernels reject the value and store no UUID.
+`uuid=off` is not used because it logs a kernel warning for each mount whose layers are on different file systems.
+"""
+
+
+def layers_obstacle(directory: Path, *, idmapped: bool) -> str | None:
+    """Return what keeps overlayfs from having its layers in this directory; None if nothing does. Leaves nothing there;
+    blocks for some milliseconds. `directory`: there, without the characters that overlayfs parts options at."""
+    return _layers_obstacle(directory.stat().st_dev, str(directory), idmapped)
+
+
+@cache
+def _layers_obstacle(_device: int, directory: str, idmapped: bool) -> str | None:
+    """Cached for each file system while this process lives."""
+    try:
+        with _trial_overlay(directory, idmapped=idmapped):
+            return None
+    except MountError as error:
+        return str(error)
+
+
+def overlay_options(directory: Path) -> str:
+    """Return the first entry of OVERLAY_OPTIONS that this kernel accepts, or "" if it accepts none.
+
+    This call blocks for a few milliseconds. Raises OSError if it cannot create files in `directory`.
+    """
+    return _overlay_options(directory.stat().st_dev, str(directory))
+
+
+@cache
+def _overlay_options(_device: int, directory: str) -> str:
+    for options in OVERLAY_OPTIONS:
+        with suppress(MountError), _trial_overlay(directory, options):  # a refusal selects the next entry
+            return options
+    return ""
+
+
+def directory_changes_error(directory: Path) -> str | None:
+    """Return why containers with layers in `directory` cannot replace an image's directories, or None if they can.
+
+    overlayfs also mounts on a file system without `user.*` attributes, so only the operation itself reveals the
+    problem. This call blocks. Raises OSError if it cannot create files in `directory`.
+    """
+    options = overlay_options(directory)
+    if not options:
+        return f"overlayfs does not accept the option {USER_XATTR}"
+    with _trial_overlay(str(directory), options) as merged:
+        try:
+            (merged / TRIAL_DIRECTORY).rmdir()
+            (merged / TRIAL_DIRECTORY).mkdir()
+        except OSError as error:
+            return f"overlayfs cannot store its user.* attributes ({error.strerror})"
+    return None
+
+
+@contextmanager
+def _trial_overlay(directory: str, options: str = "", *, idmapped: bool = False) -> Iterator[Path]:
+    """Mount a temporary overlay whose image contains TRIAL_DIRECTORY, and yield its root. Raises MountError."""
+    top = Path(tempfile.mkdtemp(prefix=".layers.", dir=directory))
+    image, shown, upper, work, merged = (top / name for name in LAYERS)
+    try:
+        for folder in (image, image / TRIAL_DIRECTORY, shown, upper, work, merged):
+            folder.mkdir()
+        if idmapped:
+            _show(image, shown)
+        layers = f"lowerdir={shown if idmapped else image},upperdir={upper},workdir={work}"
+        mount_calls.mount("overlay", merged, f"{layers},{options}" if options else layers)
+        yield merged
+    finally:
+        for place in (merged, shown):
+            mount_calls.detach(place)
+        shutil.rmtree(top, ignore_errors=True)
+
+
+def _show(image: Path, shown: Path) -> None:
+    with held(os.open(image, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
+        IdMaps(kept_max=0).attach(descriptor, "a directory", shown, mount_calls.RDONLY, PROBED_IDS)
+
+
+class ShiftedCopies:
+    """Copies below one directory, made when first asked for, for hosts whose overlayfs takes no idmapped layers: each
+    owner's containers have one of each of their images. Calls must not be made at once."""
+
+    def __init__(self, directory: Path, width: int) -> None:
+        self._directory = directory
+        self._width = width
+
+    def ensure(self, source: Path, first_id: int) -> Path:
+        status = source.stat()
+        target = self._directory / f"{_key(status)}-{status.st_ctime_ns:x}-{first_id}"
+        if not target.exists():
+            self._directory.mkdir(mode=0o711, parents=True, exist_ok=True)
+            self._directory.chmod(0o711)  # whatever the agent's umask is: mapped roots walk through
+            unfinished = self._directory / f".{target.name}"
+            _remove(unfinished)
+            _copy(source, unfinished)
+            _shift(unfinished, first_id, self._width)
+            unfinished.rename(target)
+        return target
+
+    def release(self, source: Path) -> None:
+        for target in self._directory.glob(f"{_key(source.stat())}-*"):
+            _remove(target)
+
+    def release_all(self) -> None:
+        _remove(self._directory)
+
+
+def _key(status: os.stat_result) -> str:
+    return f"{status.st_dev:x}-{status.st_ino:x}"
+
+
+def _copy(source: Path, target: Path) -> None:
+    """By cp, which keeps hard links and holes, and shares the content where the file system can."""
+    done = subprocess.run(
+        ["cp", "-aT", "--reflink=auto", "--", str(source), str(target)], capture_output=True, text=True, check=False
+    )
+    if done.returncode != 0:
+        raise HostError(f"an image can't be copied for its owner's containers: {' '.join(done.stderr.split())[:300]}")
+
+
+def _shift(top: Path, first_id: int, width: int) -> None:
+    """Give every file to the same id of the range; no link is followed. A change of owner takes set-id bits away."""
+    seen: set[int] = set()
+    waiting = [str(top)]
+    while waiting:
+        path = waiting.pop()
+        status = os.lstat(path)
+        if stat.S_ISDIR(status.st_mode):
+            waiting += [entry.path for entry in os.scandir(path)]
+        if status.st_ino in seen:
+            continue
+        if status.st_nlink > 1:
+            seen.add(status.st_ino)
+        owner, group = (first_id + min(each, width - 2) for each in (status.st_uid, status.st_gid))
+        os.lchown(path, owner, group)
+        if status.st_mode & (stat.S_ISUID | stat.S_ISGID) and not stat.S_ISLNK(status.st_mode):
+            os.chmod(path, stat.S_IMODE(status.st_mode))
+
+
+def _remove(path: Path) -> None:
+    if path.exists():
+        shutil.rmtree(path)

@@ -1,0 +1,95 @@
+"""Makes the empty directories that a runtime mounts on, in a container's own layer above its image.
+
+Owns: that no link of an image is ever followed on the host. A runtime that makes a missing mount point itself would
+follow the image's links with the host's eyes. What is made here looks like what it lies over: same owner, same mode.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from node.base.host.errors import HostError
+
+MODE = 0o755
+WORLD_WRITABLE = 0o1777
+
+
+class MountPointError(HostError):
+    """An image in which something else is where a mount should go."""
+
+
+def make_mount_points(layer: Path, images: Sequence[Path], targets: Iterable[str], owner: int) -> None:
+    """Make every target (absolute inside the container) in the layer, unless an image has it as a directory.
+
+    `images`: uppermost first, as the host sees them, ids mapped. Raises MountPointError, OSError.
+    """
+    for target in targets:
+        _make_folder(layer, images, target, owner)
+
+
+def make_world_writable(layer: Path, images: Sequence[Path], target: str, owner: int) -> None:
+    """Give a top-level directory the mode 1777 in the layer, unless it already has that mode in the container.
+
+    Raises MountPointError, OSError.
+    """
+    name = target.strip("/")
+    status = _status(layer, name) or _below(images, name)
+    if status is None or stat.S_IMODE(status.st_mode) != WORLD_WRITABLE:
+        _make_folder(layer, images, target, owner, beside_images=True)
+        (layer / name).chmod(WORLD_WRITABLE)
+
+
+def make_file_points(layer: Path, images: Sequence[Path], shown: Iterable[tuple[Path, str]], owner: int) -> None:
+    """Make an empty file at each target that nothing is at, a folder where the path on the host is one. Raises
+    MountPointError, OSError."""
+    for path, target in shown:
+        if path.is_dir():
+            make_mount_points(layer, images, [target], owner)
+            continue
+        folder = os.path.dirname(target)
+        make_mount_points(layer, images, [folder], owner)
+        point = layer / target.strip("/")
+        status = _status(layer, target.strip("/")) or _below(images, target.strip("/"))
+        if status is None:
+            _make_folder(layer, images, folder, owner, beside_images=True)
+            point.touch(0o644, exist_ok=False)
+            os.chown(point, owner, owner)
+        elif not stat.S_ISREG(status.st_mode):
+            raise MountPointError(f"{target} can't be a file: in the image it is none")
+
+
+def _make_folder(layer: Path, images: Sequence[Path], target: str, owner: int, *, beside_images: bool = False) -> None:
+    """`beside_images`: also where an image has it. What the image has in it is seen in it all the same."""
+    parts = target.strip("/").split("/")
+    chain = ["/".join(parts[:depth]) for depth in range(1, len(parts) + 1)]
+    below = [_below(images, path) for path in chain]
+    own = [_status(layer, path) for path in chain]
+    for path, *statuses in zip(chain, below, own, strict=True):
+        if any(status is not None and not stat.S_ISDIR(status.st_mode) for status in statuses):
+            raise MountPointError(f"{target} can't be a directory: in the image /{path} is a link or a file")
+    if beside_images or (own[-1] is None and below[-1] is None):
+        _make(layer, chain, below, owner)
+
+
+def _make(layer: Path, chain: Sequence[str], below: Sequence[os.stat_result | None], owner: int) -> None:
+    for path, status in zip(chain, below, strict=True):
+        made = layer / path
+        if made.exists():
+            continue
+        made.mkdir()
+        made.chmod(stat.S_IMODE(status.st_mode) if status else MODE)  # whatever the agent's umask is
+        os.chown(made, *((status.st_uid, status.st_gid) if status else (owner, owner)))
+
+
+def _below(images: Sequence[Path], path: str) -> os.stat_result | None:
+    return next((status for image in images if (status := _status(image, path)) is not None), None)
+
+
+def _status(root: Path, path: str) -> os.stat_result | None:
+    try:
+        return os.lstat(f"{root}/{path}")
+    except (FileNotFoundError, NotADirectoryError):
+        return None

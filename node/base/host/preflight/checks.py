@@ -1,0 +1,302 @@
+"""Checks what a host lacks to run containers well: how bad it is, what it means, and what fixes it.
+
+Owns the words of `fofoca node check`. Looks, and changes nothing. Kernel settings are a table of their own
+(node/base/host/preflight/sysctls.py).
+"""
+
+from __future__ import annotations
+
+import enum
+import sys
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from node.base.host.preflight import lxc_release
+from node.base.host.preflight.host_view import HostView
+
+KERNEL_OLDEST = (5, 12)
+DISK_FREE_BYTES_MIN = 2 << 30
+FREE_FILES_MIN = 200_000
+CONTAINER_IDS = 1_000 * 65_536
+"""Host ids of containers from runtime.first_user_id on: a range for each of the first 1,000 owners."""
+CONTROLLERS = ("memory", "cpu", "pids")
+MORE_CONTROLLERS = ("cpuset", "io", "hugetlb")
+PROGRAMS = {
+    "lxc-execute": "apt-get install lxc",
+    "ip": "apt-get install iproute2",
+    "unshare": "apt-get install util-linux",
+}
+
+
+class Severity(enum.StrEnum):
+    """How bad it is: an error keeps containers from running here."""
+
+    OK = "ok"
+    NOTE = "note"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The result of one check. `fix` is a command, or says what to do; "" where nothing is to do."""
+
+    name: str
+    severity: Severity
+    found: str
+    meaning: str = ""
+    fix: str = ""
+
+
+def finding(name: str, state: str, good: object, severity: Severity, meaning: str, fix: str) -> Finding:
+    return Finding(name, Severity.OK, state) if good else Finding(name, severity, state, meaning, fix)
+
+
+def check_host(host: HostView) -> Iterator[Finding]:
+    """Check everything except kernel settings, the most important things for containers first."""
+    yield from _programs(host)
+    yield from _kernel(host)
+    yield from _control_groups(host)
+    yield from _confinement(host)
+    yield _sub_ids(host)
+    yield from _conveniences(host)
+    yield from _disk(host)
+    yield from _memory(host)
+    yield _crash_dumps(host)
+
+
+def worst(findings: Iterable[Finding]) -> Severity:
+    order = list(Severity)
+    return max((each.severity for each in findings), key=order.index, default=Severity.OK)
+
+
+def _programs(host: HostView) -> Iterator[Finding]:
+    version = ".".join(map(str, sys.version_info[:3]))
+    yield Finding("Python", Severity.OK, version)
+    state, meaning = (
+        ("yes", "") if host.is_root else ("no", "without root tasks are plain processes: nothing confines them")
+    )
+    yield finding("root", state, host.is_root, Severity.ERROR, meaning, "start the agent as root")
+    for program, fix in PROGRAMS.items():
+        there = host.has(program)
+        yield finding(program, _there(there), there, Severity.ERROR, "containers can't be started without it", fix)
+    compiler, fix = host.can_compile(), "apt-get install gcc libc6-dev"
+    meaning = "containers can't be started without it, nor without the programs that a package has"
+    yield finding("C compiler", _there(compiler), compiler, Severity.ERROR, meaning, fix)
+    if host.has("lxc-execute"):
+        yield _lxc(host)
+
+
+def _lxc(host: HostView) -> Finding:
+    version = host.lxc_version()
+    obstacle = lxc_release.obstacle(version, v1=_layout(host)[0].startswith("v1"))
+    problem, _, fix = (obstacle or "").partition("; ")
+    return finding("LXC", version or "not known", obstacle is None, Severity.ERROR, problem, fix)
+
+
+def _kernel(host: HostView) -> Iterator[Finding]:
+    meaning = "secrets and volumes are shown to containers by mount_setattr(2), which came with Linux 5.12"
+    yield finding(
+        "Linux", host.release, host.kernel >= KERNEL_OLDEST, Severity.ERROR, meaning, "install a newer kernel"
+    )
+    for name, path, fix in (
+        ("user namespaces", "/proc/self/ns/user", "use a kernel with CONFIG_USER_NS"),
+        ("seccomp filters", "/proc/sys/kernel/seccomp/actions_avail", "use a kernel with CONFIG_SECCOMP_FILTER"),
+    ):
+        there = host.exists(path)
+        yield finding(name, _there(there), there, Severity.ERROR, "containers could not be confined", fix)
+    known = "\toverlay" in f"\t{host.text('/proc/filesystems') or ''}".replace("nodev", "")
+    overlay = known or host.has_module("overlay")
+    meaning = "containers share images through it"
+    fix = "use a kernel with CONFIG_OVERLAY_FS"
+    yield finding("overlay file system", _there(overlay), overlay, Severity.ERROR, meaning, fix)
+    if overlay:
+        layers = _layers(host)
+        yield layers
+        if layers.severity is not Severity.ERROR:
+            yield _directory_changes(host)
+
+
+def _directory_changes(host: HostView) -> Finding:
+    error = host.directory_changes_error()
+    meaning = "containers cannot remove or rename an image's directories, so `rm -r` and package managers fail"
+    fix = f"use Linux 5.11 or newer, and put {host.data_directory} on ext4, xfs or btrfs with user.* attributes enabled"
+    return finding("image directories", error or "can be changed", error is None, Severity.WARNING, meaning, fix)
+
+
+def _layers(host: HostView) -> Finding:
+    """Whether images can be shown to containers where the agent keeps them."""
+    name, where = "image layers", host.data_directory
+    if obstacle := host.layers_obstacle(idmapped=False):
+        meaning = f"no container can start with its files in {where}"
+        return Finding(
+            name,
+            Severity.ERROR,
+            obstacle,
+            meaning,
+            "mount ext4, xfs or btrfs there, or set node.data_dir (and host.socket) in agent.toml",
+        )
+    obstacle = host.layers_obstacle(idmapped=True)
+    meaning = "each owner's containers get a copy of their images: more disk, and first starts that take seconds"
+    fix = f"install Linux 5.19 or newer, and have {where} on ext4, xfs or btrfs"
+    return finding(name, obstacle or "shared by all owners", obstacle is None, Severity.WARNING, meaning, fix)
+
+
+def _control_groups(host: HostView) -> Iterator[Finding]:
+    layout, controllers = _layout(host)
+    fix = "mount -t cgroup2 none /sys/fs/cgroup"
+    yield finding("cgroup layout", layout, layout != "none", Severity.ERROR, "limits could not be enforced", fix)
+    for name in (*CONTROLLERS, *MORE_CONTROLLERS):
+        there = name in controllers
+        severity = Severity.ERROR if name in CONTROLLERS else Severity.NOTE
+        meaning = "limits of this kind can't be enforced" + (
+            "" if name in CONTROLLERS else "; jobs that ask are refused"
+        )
+        yield finding(f"cgroup {name}", _there(there), there, severity, meaning, _how_to_have(host, name, layout))
+
+
+def _how_to_have(host: HostView, name: str, layout: str) -> str:
+    if layout == "v2":
+        return f"take cgroup_disable={name} off the kernel's command line, or use a kernel that has it"
+    apart = ":cpu:" in (host.text("/proc/self/cgroup") or "")
+    if name == "cpu" and apart and host.exists("/sys/fs/cgroup/cpu,cpuacct"):
+        # A container's systemd could not mount the two together, and has left links that LXC does not follow.
+        return (
+            "(cd /sys/fs/cgroup && mount -o remount,rw . && rm cpu cpuacct && mkdir cpu cpuacct"
+            " && mount -t cgroup -o cpu none cpu && mount -t cgroup -o cpuacct none cpuacct)"
+        )
+    name = "blkio" if name == "io" else name
+    return f"mkdir -p /sys/fs/cgroup/{name} && mount -t cgroup -o {name} none /sys/fs/cgroup/{name}"
+
+
+def _layout(host: HostView) -> tuple[str, set[str]]:
+    unified = host.text("/sys/fs/cgroup/cgroup.controllers")
+    if unified is not None:
+        return "v2", set(unified.split())
+    names = {"memory", "cpu", "pids", "cpuset", "hugetlb", "blkio"}
+    controllers = {name for name in names if host.exists(f"/sys/fs/cgroup/{name}/tasks")}
+    controllers |= {"io"} if "blkio" in controllers else set()
+    beside = " beside v2" if host.exists("/sys/fs/cgroup/unified") else ""
+    left_over = (host.text("/sys/fs/cgroup/unified/cgroup.controllers") or "").split()
+    return (f"v1{beside}" if controllers else "none"), controllers | set(left_over)
+
+
+def _confinement(host: HostView) -> Iterator[Finding]:
+    apparmor = host.text("/sys/module/apparmor/parameters/enabled") == "Y"
+    selinux = host.text("/sys/fs/selinux/enforce")
+    state = "AppArmor" if apparmor else "SELinux" if selinux is not None else "none"
+    meaning = "containers are confined by namespaces, seccomp and capabilities alone; one line of defence less"
+    fix = "use a kernel with AppArmor or SELinux"
+    if host.exists("/sys/module/apparmor"):
+        fix = "add apparmor=1 security=apparmor to the kernel's command line, and apt-get install apparmor"
+    yield finding("mandatory access control", state, state != "none", Severity.NOTE, meaning, fix)
+    if apparmor:
+        there = host.has("apparmor_parser")
+        meaning = "the agent can't load its profile, so containers run unconfined by AppArmor"
+        yield finding("apparmor_parser", _there(there), there, Severity.WARNING, meaning, "apt-get install apparmor")
+    if selinux == "0":
+        yield Finding(
+            "SELinux mode", Severity.NOTE, "permissive", "it only writes down what it would deny", "setenforce 1"
+        )
+
+
+def _sub_ids(host: HostView) -> Finding:
+    """Not whether root has some: the agent writes maps by itself. But whether a local user has containers' ids."""
+    overlapping = [
+        words[0]
+        for path in ("/etc/subuid", "/etc/subgid")
+        for line in (host.text(path) or "").splitlines()
+        if len(words := line.split(":")) == 3 and words[0] not in ("root", "0") and _overlaps(host, words[1], words[2])
+    ]
+    names = ", ".join(sorted(set(overlapping)))
+    meaning = f"{names} may take on containers' ids, and so touch their files and processes"
+    fix = "before the first job set runtime.first_user_id above those ranges, such as 1900000000; or edit both files"
+    state = f"of {names} lie in containers' ids" if names else "apart from containers'"
+    return finding("sub-ids of local users", state, not names, Severity.WARNING, meaning, fix)
+
+
+def _overlaps(host: HostView, first: str, count: str) -> bool:
+    if not (first.isdigit() and count.isdigit()):
+        return False
+    return int(first) < host.first_user_id + CONTAINER_IDS and int(first) + int(count) > host.first_user_id
+
+
+def _conveniences(host: HostView) -> Iterator[Finding]:
+    for name, there, meaning, fix in (
+        (
+            "nft",
+            host.has("nft"),
+            "ports can't be published, nor owners kept apart on the bridge",
+            "apt-get install nftables",
+        ),
+        (
+            "mkfs.ext4",
+            host.has("mkfs.ext4"),
+            "jobs that ask for scratch space are refused",
+            "apt-get install e2fsprogs",
+        ),
+    ):
+        yield finding(name, _there(there), there, Severity.WARNING, meaning, fix)
+    loops = host.exists("/dev/loop-control")
+    meaning = "jobs that ask for scratch space are refused"
+    yield finding("loop devices", _there(loops), loops, Severity.WARNING, meaning, "modprobe loop")
+    lxcfs = host.is_mount("/var/lib/lxcfs")
+    meaning = (
+        "free and top show the host's memory inside containers; the JVM, Go and Node know their own limits all the same"
+    )
+    fix = "systemctl enable --now lxcfs" if host.has("lxcfs") else "apt-get install lxcfs"
+    yield finding("lxcfs", "running" if lxcfs else "not running", lxcfs, Severity.NOTE, meaning, fix)
+
+
+def _disk(host: HostView) -> Iterator[Finding]:
+    free = host.free_bytes(host.data_directory)
+    meaning = "images, containers' files and logs need room; a full disk refuses jobs"
+    state = f"{free / (1 << 30):.1f}G free for {host.data_directory}"
+    fix = "free some, or set node.data_dir to a larger disk (and host.socket)"
+    yield finding("disk space", state, free >= DISK_FREE_BYTES_MIN, Severity.WARNING, meaning, fix)
+    files = host.free_files(host.data_directory)
+    meaning = (
+        "each image has thousands of files, each container some twenty; without inodes a disk is full with room left"
+    )
+    state = "not counted" if files is None else f"{files} more fit below {host.data_directory}"
+    enough = files is None or files >= FREE_FILES_MIN
+    yield finding("files on disk", state, enough, Severity.WARNING, meaning, fix)
+    closed = host.closed_parent(host.data_directory)
+    meaning = "containers' users, nobody on this host, must pass it to reach their files"
+    state = f"{closed} is closed" if closed else "open to pass"
+    fix = f"chmod o+x {closed}, or set node.data_dir to another directory (and host.socket)"
+    yield finding("way to the data directory", state, closed is None, Severity.ERROR, meaning, fix)
+    discards = "discard" in host.mount_options(host.data_directory)
+    meaning = (
+        "the disk is told of every file that goes while somebody waits: ends of short tasks take several times as long"
+    )
+    fix = "mount it without the option discard, and systemctl enable --now fstrim.timer"
+    state = "with each file that goes" if discards else "not with each file"
+    yield finding("discards", state, not discards, Severity.NOTE, meaning, fix)
+
+
+def _memory(host: HostView) -> Iterator[Finding]:
+    swap = len((host.text("/proc/swaps") or "").splitlines()) > 1
+    accounted = host.exists("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes") or _layout(host)[0] == "v2"
+    meaning = "containers could swap without bound, since the kernel does not count their swap"
+    fix = "add swapaccount=1 to the kernel's command line, or swapoff -a"
+    yield finding("swap", "yes" if swap else "none", not swap or accounted, Severity.WARNING, meaning, fix)
+    pressure = host.exists("/proc/pressure/memory")
+    meaning = "how much tasks wait for CPU, memory and disk is not known"
+    yield finding(
+        "pressure (PSI)", _there(pressure), pressure, Severity.NOTE, meaning, "add psi=1 to the kernel's command line"
+    )
+
+
+def _crash_dumps(host: HostView) -> Finding:
+    loaded = host.text("/sys/kernel/kexec_crash_loaded") == "1"
+    meaning = "after a crash of the kernel nobody can tell why; many containers find bugs that few do not"
+    fix = (
+        "apt-get install kdump-tools makedumpfile linux-image-$(uname -r)-dbg; "
+        "add crashkernel=256M to the kernel's command line; reboot; kdump-config show"
+    )
+    return finding("kernel crash dumps", "ready" if loaded else "none", loaded, Severity.NOTE, meaning, fix)
+
+
+def _there(there: bool) -> str:
+    return "there" if there else "missing"

@@ -1,0 +1,97 @@
+"""Finds processes by their command line, kills one with all its descendants, and reaps children."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from node.base.host.durable_file import text_of
+
+TREE_MAX = 4096
+STOP_ROUNDS_MAX = 20
+
+
+def beginning_with(words: Sequence[str]) -> Iterator[int]:
+    start = "".join(f"{word}\0" for word in words).encode()
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if (folder / "cmdline").read_bytes().startswith(start):
+                yield int(folder.name)
+
+
+def is_child_of(pid: int, word: str) -> bool:
+    try:
+        parent = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1].decode()
+        return os.fsencode(word) in Path(f"/proc/{parent}/cmdline").read_bytes().split(b"\0")
+    except OSError:
+        return False
+
+
+def naming(folder: Path) -> Iterator[int]:
+    start = os.fsencode(f"{folder}/")
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if any(word.startswith(start) for word in (process / "cmdline").read_bytes().split(b"\0")):
+                yield int(process.name)
+
+
+def kill_tree(pid: int) -> None:
+    """Kill a process and all below it: they are stopped first, so that none starts another one meanwhile."""
+    stopped: list[int] = []
+    for _ in range(STOP_ROUNDS_MAX):
+        new = [each for each in _tree(pid) if each not in stopped]
+        if not new:
+            break
+        for each in new:
+            _signal(each, signal.SIGSTOP)
+        stopped += new
+    for each in reversed(stopped):
+        _signal(each, signal.SIGKILL)
+
+
+def _tree(pid: int) -> list[int]:
+    pids = [pid]
+    for parent in pids:
+        with suppress(OSError):
+            pids += [int(word) for word in Path(f"/proc/{parent}/task/{parent}/children").read_text().split()]
+        if len(pids) > TREE_MAX:
+            break
+    return pids
+
+
+def _signal(pid: int, number: signal.Signals) -> None:
+    with suppress(ProcessLookupError):
+        os.kill(pid, number)
+
+
+def own_children() -> set[int]:
+    """Return this process's, whichever of its threads started them."""
+    return {int(word) for path in Path("/proc/self/task").glob("*/children") for word in text_of(path).split()}
+
+
+def reap(pid: int) -> bool:
+    """Take the remains of a process that this one started, if it has ended; return whether nothing is left of it."""
+    try:
+        return os.waitpid(pid, os.WNOHANG)[0] == pid
+    except ChildProcessError:
+        return True
+
+
+def only_child(pid: int | None) -> int | None:
+    """Return the process that this one has started, if there is one and no other."""
+    words = text_of(Path(f"/proc/{pid}/task/{pid}/children")).split()
+    return int(words[0]) if len(words) == 1 else None
+
+
+def first_process(inside: Iterable[int]) -> int | None:
+    """Return the one of a container's processes that is process 1 of its own pid namespace."""
+    return next((pid for pid in sorted(inside) if _is_first(pid)), None)
+
+
+def _is_first(pid: int) -> bool:
+    lines = text_of(Path(f"/proc/{pid}/status")).split("\n")
+    numbers = next((line.split()[1:] for line in lines if line.startswith("NSpid:")), [])
+    return len(numbers) > 1 and numbers[-1] == "1"

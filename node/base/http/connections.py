@@ -1,0 +1,139 @@
+"""How the servers of a node take connections, let them idle and end them.
+
+Owns the loop that accepts, as many at once as there are slots, and an end in order: idle connections first, then those
+that finish within a grace, then what is left. Knows no protocol.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+
+import trio
+
+from node.base.logs import Log
+
+ACCEPT_PAUSE_S = 0.1
+
+Serve = Callable[[trio.SocketStream], Awaitable[None]]
+
+
+async def accept(
+    listener: trio.SocketListener, slots: trio.Semaphore, nursery: trio.Nursery, serve: Serve, log: Log
+) -> None:
+    """Take connections until cancelled; each is served by a task of the nursery, then closed, and its slot free."""
+
+    async def served(stream: trio.SocketStream) -> None:
+        try:
+            await serve(stream)
+        finally:
+            stream.socket.close()
+            slots.release()
+
+    while True:
+        await slots.acquire()
+        try:
+            stream = await listener.accept()
+        except OSError as error:
+            # Out of file descriptors, mostly: others must end first.
+            slots.release()
+            log.warning("can't accept a connection", why=str(error))
+            await trio.sleep(ACCEPT_PAUSE_S)
+        except BaseException:
+            slots.release()
+            raise
+        else:
+            nursery.start_soon(served, stream)
+
+
+class Connections:
+    """The connections of one server; `serve` answers on one of them until it ends."""
+
+    def __init__(self, serve: Serve, keep_alive_s: float, grace_s: float, log: Log) -> None:
+        self.ending = False
+        self._serve = serve
+        self._keep_alive_s = keep_alive_s
+        self._grace_s = grace_s
+        self._log = log
+        self._open: set[trio.SocketStream] = set()
+        self._idle: dict[trio.CancelScope, None] = {}
+        self._ended = trio.Event()
+
+    @asynccontextmanager
+    async def taken(
+        self,
+        listeners: Iterable[tuple[trio.SocketListener, trio.Semaphore]],
+        at_end: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+    ) -> AsyncIterator[trio.Nursery]:
+        """Take connections, as many of each listener as it has slots, until cancelled; then end them in order.
+
+        `at_end` is called before those that are not idle are waited for. Gives the nursery of what ends first.
+        """
+        async with trio.open_nursery() as nursery:
+            serving: trio.Nursery = await nursery.start(_shielded_nursery)
+            try:
+                async with trio.open_nursery() as accepting:
+                    for listener, slots in listeners:
+                        accepting.start_soon(accept, listener, slots, serving, self._serve_one, self._log)
+                    yield accepting
+            finally:
+                with trio.CancelScope(shield=True):
+                    await self._end(at_end)
+                serving.cancel_scope.cancel()
+                for stream in self._open:  # for libraries that shield what they send
+                    stream.socket.close()
+
+    @contextmanager
+    def while_idle(self) -> Iterator[None]:
+        """Let a connection wait for its next request: for so long, and not while the server ends."""
+        with trio.move_on_after(self._keep_alive_s) as scope:
+            self._idle[scope] = None
+            try:
+                if self.ending:
+                    scope.cancel()
+                yield
+            finally:
+                self._idle.pop(scope, None)
+
+    def end_longest_idle(self) -> None:
+        """Make room for another connection, if one is idle."""
+        if self._idle:
+            next(iter(self._idle)).cancel()
+
+    async def _serve_one(self, stream: trio.SocketStream) -> None:
+        self._open.add(stream)
+        try:
+            await self._serve(stream)
+        finally:
+            self._open.discard(stream)
+            self._ended.set()
+
+    async def _end(self, at_end: Callable[[], Awaitable[None]]) -> None:
+        self.ending = True
+        for scope in tuple(self._idle):
+            scope.cancel()
+        await at_end()
+        with trio.move_on_after(self._grace_s):
+            while self._open:
+                self._ended = trio.Event()
+                await self._ended.wait()
+
+
+async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
+    """Hold a nursery whose tasks outlive the cancellation of the server, until its own scope is cancelled."""
+    async with trio.open_nursery() as nursery:
+        nursery.cancel_scope.shield = True
+        task_status.started(nursery)
+        await trio.sleep_forever()
+
+
+async def connected(address: str, port: int) -> trio.SocketStream:
+    """Connect to an IP address. That takes half the time that a name would. Raises OSError."""
+    plain = trio.socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
+    try:
+        await plain.connect((address, port))
+    except BaseException:
+        plain.close()
+        raise
+    return trio.SocketStream(plain)

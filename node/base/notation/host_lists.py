@@ -1,0 +1,110 @@
+"""Host lists as Slurm writes them: `n[1-3,7],login`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+
+from node.base.errors import InvalidValue
+
+HOSTS_MAX = 100_000
+HOSTS_EXPECTED = "expected host names such as n1,n[2-4,7]"
+_NUMBERED = re.compile(r"(.*?)(\d+)(\D*)", re.ASCII | re.DOTALL)
+
+
+def expand_hosts(text: str, field: str = "nodelist") -> list[str]:
+    """Return the names of a host list such as `n[1-3,7],login`, in its order."""
+    hosts: list[str] = []
+    for part in _split_outside_brackets(text):
+        hosts += _expand(part, text, field)
+        if len(hosts) > HOSTS_MAX:
+            raise InvalidValue(field, text, f"expected at most {HOSTS_MAX:,} hosts")
+    return hosts
+
+
+def compress_hosts(hosts: Iterable[str]) -> str:
+    """Write names as a host list, sorted by name and number, as `squeue` does."""
+    return _written(sorted(set(map(_parts, hosts))))
+
+
+def hosts_in_order(hosts: Iterable[str]) -> str:
+    """Write names as a host list that keeps their order."""
+    return _written(dict.fromkeys(map(_parts, hosts)))
+
+
+def runs_of(numbers: list[int]) -> Iterator[tuple[int, int]]:
+    """Yield (first, last) of each run of numbers without a gap."""
+    start = 0
+    for index in range(1, len(numbers) + 1):
+        if index == len(numbers) or numbers[index] != numbers[index - 1] + 1:
+            yield numbers[start], numbers[index - 1]
+            start = index
+
+
+def _parts(host: str) -> tuple[bool, str, str, int, int]:
+    """Split a name into its group and its number. Names without a number come first."""
+    match = _NUMBERED.fullmatch(host)
+    if match is None:
+        return False, host, "", 0, 0
+    # Numbers with zeros in front keep their width; others count as one digit wide.
+    return True, match[1], match[3], len(match[2]) if match[2].startswith("0") else 1, int(match[2])
+
+
+def _written(hosts: Iterable[tuple[bool, str, str, int, int]]) -> str:
+    groups = groupby(hosts, lambda host: host[:4])
+    return ",".join(_group(alike, [host[4] for host in group]) for alike, group in groups)
+
+
+def _group(alike: tuple[bool, str, str, int], numbers: list[int]) -> str:
+    numbered, before, after, width = alike
+    if not numbered:
+        return before
+    runs = [f"{first:0{width}}" + (f"-{last:0{width}}" if last > first else "") for first, last in runs_of(numbers)]
+    inner = ",".join(runs)
+    return f"{before}{inner}{after}" if len(numbers) == 1 else f"{before}[{inner}]{after}"
+
+
+def _split_outside_brackets(text: str) -> list[str]:
+    parts, depth, start = [], 0, 0
+    for index, letter in enumerate(text):
+        depth += (letter == "[") - (letter == "]")
+        if letter == "," and depth == 0:
+            parts.append(text[start:index])
+            start = index + 1
+    return [part.strip() for part in (*parts, text[start:]) if part.strip()]
+
+
+def _expand(part: str, text: str, field: str) -> list[str]:
+    before, bracket, rest = part.partition("[")
+    if not bracket:
+        if "]" in part or any(letter.isspace() for letter in part):
+            raise InvalidValue(field, text, HOSTS_EXPECTED)
+        return [part]
+    inner, closed, after = rest.partition("]")
+    if not closed or not inner:
+        raise InvalidValue(field, text, HOSTS_EXPECTED)
+    numbers: list[str] = []
+    for each in inner.split(","):
+        first, _, last = each.partition("-")
+        last = last or first
+        if not (first.isdecimal() and last.isdecimal()) or int(last) - int(first) not in range(HOSTS_MAX):
+            raise InvalidValue(field, text, HOSTS_EXPECTED)
+        numbers += [f"{number:0{len(first)}}" for number in range(int(first), int(last) + 1)]
+        if len(numbers) > HOSTS_MAX:
+            raise InvalidValue(field, text, f"expected at most {HOSTS_MAX:,} hosts")
+    tails = _expand(after, text, field) if after else [""]
+    if len(numbers) * len(tails) > HOSTS_MAX:
+        raise InvalidValue(field, text, f"expected at most {HOSTS_MAX:,} hosts")
+    return [before + number + tail for number in numbers for tail in tails]
+
+
+def repeated(counts: Sequence[int]) -> str:
+    """Write counts as Slurm does: `2(x3),1`."""
+    groups: list[list[int]] = []
+    for count in counts:
+        if groups and groups[-1][0] == count:
+            groups[-1][1] += 1
+        else:
+            groups.append([count, 1])
+    return ",".join(f"{count}(x{times})" if times > 1 else str(count) for count, times in groups)

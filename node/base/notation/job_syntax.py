@@ -1,0 +1,122 @@
+"""Parses a job's dependencies, counted resources and signals for `fofoca submit`, in Slurm's notation if it has one."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from typing import Any
+
+from node.base.errors import InvalidValue
+from node.base.notation.signal_names import signal_name
+
+KINDS = ("after", "afterok", "afternotok", "afterany", "aftercorr")
+DEPENDENCY_EXPECTED = (
+    f"expected KIND:ID[:ID...] of the kinds {', '.join(KINDS)}, several parted by ',' (all) or '?' (one)"
+)
+_WHOM = re.compile(r"(\d{1,19}(?:_\d{1,10})?)(?:\+(.+))?", re.ASCII)
+WARN_DEFAULT = "60s"
+OCCASIONS = {
+    "NONE": (), "BEGIN": ("begin",), "END": ("end",), "FAIL": ("fail",), "REQUEUE": ("requeue",),
+    "ALL": ("begin", "end", "fail", "requeue"),
+    "TIME_LIMIT": ("fail",), "INVALID_DEPEND": ("fail",),
+    **dict.fromkeys(("TIME_LIMIT_90", "TIME_LIMIT_80", "TIME_LIMIT_50", "STAGE_OUT", "ARRAY_TASKS"), ()),
+}  # fmt: skip
+NAME_LENGTH_MAX = 63
+SUBMIT_LINE = "FOFOCA_SUBMIT_LINE"
+"""The variable that says how a job was asked for, word by word as it was typed."""
+
+
+def job_name(text: str) -> str:
+    """Turn any text into a valid job name that is as similar as possible."""
+    letters = unicodedata.normalize("NFKD", text)
+    plain = re.sub(r"[^A-Za-z0-9._-]+", "-", "".join(each for each in letters if not unicodedata.combining(each)))
+    return plain.lstrip("._-")[:NAME_LENGTH_MAX] or "job"
+
+
+def counts(pairs: tuple[str, ...], field: str, *, typed: bool = False) -> dict[str, int]:
+    """Read NAME[:COUNT] several times, or with types gpu:a100:2; without a count it is one."""
+    by_name: dict[str, int] = {}
+    for pair in pairs:
+        name, colon, count = pair.rpartition(":") if ":" in pair else (pair, "", "1")
+        if typed and colon and not count.isdigit():
+            name, count = pair, "1"
+        if not name or name.endswith(":") or not count.isdigit() or name.count(":") > typed or name in by_name:
+            raise InvalidValue(field, pair, "expected NAME or NAME:COUNT, each once")
+        by_name[name] = int(count)
+    return by_name
+
+
+def parse_dependencies(text: str, unit: str = "s") -> dict[str, Any]:
+    """Return the dependencies that Slurm's notation names; `unit`: of times without one. InvalidValue."""
+    if text in ("", "0"):
+        return {"after": []}
+    if "," in text and "?" in text:
+        raise InvalidValue("dependency", text, "expected ',' or '?' between dependencies, not both")
+    parts = [part.strip() for part in re.split(r"[,?]", text)]
+    single = {"singleton": True} if "singleton" in parts and "?" not in text else {}
+    dependencies = [
+        each for part in parts if not (single and part == "singleton") for each in _dependencies(part, text, unit)
+    ]
+    after = [each for place, each in enumerate(dependencies) if each not in dependencies[:place]]
+    if single:
+        return single | ({"after": after} if after else {})
+    return {"after": after, "after_any": True} if "?" in text else {"after": after}
+
+
+def _dependencies(part: str, text: str, unit: str) -> list[dict[str, Any]]:
+    kind, *whom = part.split(":") if not part.replace(":", "").isdecimal() else ("afterany", *part.split(":"))
+    if kind not in KINDS or not whom:
+        raise InvalidValue("dependency", text, DEPENDENCY_EXPECTED)
+    return [_dependency(kind, each, text, unit) for each in whom]
+
+
+def _dependency(kind: str, whom: str, text: str, unit: str) -> dict[str, Any]:
+    match = _WHOM.fullmatch(whom)
+    if match is None:
+        raise InvalidValue("dependency", text, DEPENDENCY_EXPECTED)
+    from node.base.notation.task_ranges import parse_job
+
+    job, elements = parse_job(match[1], "dependency")
+    if elements and kind not in ("after", "afterany"):
+        raise InvalidValue("dependency", text, f"expected {kind} of a whole job, not of an array's element")
+    dependency: dict[str, Any] = {"kind": kind, "job": job}
+    if match[2]:
+        from node.base.notation.quantities import parse_duration  # few need it, and it is slow to come
+
+        dependency["delay_s"] = parse_duration(match[2] + unit * match[2].isdecimal(), "dependency")
+    return dependency
+
+
+def parse_warning(text: str | None) -> dict[str, Any]:
+    """Parse `B:USR1@60`, as in sbatch's `--signal`; seconds if no unit is given."""
+    if not text:
+        return {}
+    where, colon, rest = text.rpartition(":")
+    if colon and where != "B":
+        raise InvalidValue("signal", text, "expected NAME@TIME or B:NAME@TIME, such as USR1@60")
+    from node.base.notation.quantities import parse_duration
+
+    name, _, time = rest.partition("@")
+    warning = {"warn_signal": read_signal(name, "signal"), "warn_s": parse_duration(time or WARN_DEFAULT, "signal")}
+    return {**warning, "warn_alone": True} if colon else warning
+
+
+def parse_occasions(text: str) -> list[str]:
+    """Parse `END,FAIL`, as in sbatch's `--mail-type`: the events to notify of, none for NONE.
+
+    Notifications about used-up time and staged-out data are not supported.
+    """
+    words = [word.strip().upper() for word in text.split(",")]
+    for word in words:
+        if word not in OCCASIONS:
+            raise InvalidValue("mail-type", text, "expected some of BEGIN, END, FAIL, REQUEUE, ALL, or NONE")
+    return list(dict.fromkeys(each for word in words for each in OCCASIONS[word]))
+
+
+def read_signal(text: str, option: str) -> str:
+    """Return the name by which a job has a signal; InvalidValue."""
+    if not (name := signal_name(text)):
+        from scheduler.model.spec.life import SIGNALS
+
+        raise InvalidValue(option, text, f"expected one of {', '.join(SIGNALS)}")
+    return name

@@ -1,0 +1,90 @@
+"""Parses amounts: `250m` and `1.5` cores, `64M` bytes, `60s`, `1h30m`, `5 min`, `01:30:00`.
+
+Sizes count in powers of 1024, with or without the `i` (`64M` = `64Mi` = 67,108,864 bytes). All parsing is exact
+(fractions, no floats), so that what a user wrote and what admission reserves never differ by rounding.
+"""
+
+from __future__ import annotations
+
+import re
+from fractions import Fraction
+
+from node.base.errors import InvalidValue
+
+CPU_MILLI_MAX = 1_000_000_000
+SIZE_BYTES_MAX = 2**62
+DURATION_S_MAX = 10 * 365 * 86_400
+TEXT_LENGTH_MAX = 40
+
+EXPECTED_CPU = "expected cores such as 2, 1.5 or 250m (thousandths of a core)"
+EXPECTED_SIZE = "expected bytes with K, M, G or T (powers of 1024), such as 64M or 1.5G"
+EXPECTED_DURATION = "expected a time such as 500ms, 60s, 5m, 1h30m, 2d or 01:30:00; a bare number is seconds"
+
+_NUMBER = r"(\d+(?:\.\d*)?|\.\d+)"
+_CPU = re.compile(rf"{_NUMBER}(m?)", re.ASCII)
+_SIZE = re.compile(rf"{_NUMBER}\s*([kmgtp]?)(?:i?b?)", re.ASCII | re.IGNORECASE)
+_DURATION = re.compile(
+    rf"{_NUMBER}\s*([mu]s|s(?:ec(?:ond)?s?)?|m(?:in(?:ute)?s?)?|h(?:(?:ou)?rs?)?|d(?:ays?)?|w(?:eeks?)?)\s*", re.ASCII
+)
+_CLOCK = re.compile(r"(?:(\d+)-)?(\d+):([0-5]\d):([0-5]\d)", re.ASCII)
+"""Hours, minutes and seconds, perhaps after days. Two numbers would be ambiguous."""
+_BARE = re.compile(_NUMBER, re.ASCII)
+
+_SIZE_UNITS = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
+_SECONDS = {"s": Fraction(1), "m": Fraction(60), "h": Fraction(3600), "d": Fraction(86_400), "w": Fraction(604_800),
+            "ms": Fraction(1, 1000), "us": Fraction(1, 10**6)}  # fmt: skip
+
+
+def parse_cpu(text: str, field: str = "cpu") -> int:
+    """Return millicores; InvalidValue for anything finer than a millicore, zero or without sense."""
+    match = _CPU.fullmatch(_bounded(text))
+    if match is None:
+        raise InvalidValue(field, text, EXPECTED_CPU)
+    milli = Fraction(match[1]) * (1 if match[2] else 1000)
+    if milli.denominator != 1 or not 0 < milli <= CPU_MILLI_MAX:
+        raise InvalidValue(field, text, EXPECTED_CPU)
+    return int(milli)
+
+
+def parse_size(text: str, field: str = "memory") -> int:
+    """Return whole bytes, at least one."""
+    match = _SIZE.fullmatch(_bounded(text))
+    if match is None:
+        raise InvalidValue(field, text, EXPECTED_SIZE)
+    size_bytes = int(Fraction(match[1]) * 1024 ** _SIZE_UNITS[match[2].lower()])
+    if not 0 < size_bytes <= SIZE_BYTES_MAX:
+        raise InvalidValue(field, text, EXPECTED_SIZE)
+    return size_bytes
+
+
+def parse_duration(text: str, field: str = "time") -> float:
+    """Return seconds; several units may follow each other, as in `1h30m`."""
+    trimmed = _bounded(text)
+    if _BARE.fullmatch(trimmed):
+        seconds = Fraction(trimmed)
+    elif re.fullmatch(rf"(?:{_DURATION.pattern})+", trimmed, re.ASCII):
+        parts = _DURATION.findall(trimmed)
+        seconds = sum(
+            (Fraction(number) * _SECONDS[unit if unit in _SECONDS else unit[0]] for number, unit in parts), Fraction(0)
+        )
+    elif match := _CLOCK.fullmatch(trimmed):
+        days, hours, minutes, rest = (int(each or 0) for each in match.groups())
+        seconds = Fraction(((days * 24 + hours) * 60 + minutes) * 60 + rest)
+    else:
+        raise InvalidValue(field, text, EXPECTED_DURATION)
+    if seconds > DURATION_S_MAX:
+        raise InvalidValue(field, text, EXPECTED_DURATION + ", ten years at most")
+    return float(seconds)
+
+
+def format_elapsed(seconds: float) -> str:
+    """Write a time as Slurm does: `00:05:03`, `2-03:04:05`."""
+    minutes, rest = divmod(max(0, int(seconds)), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    return (f"{days}-" if days else "") + f"{hours:02}:{minutes:02}:{rest:02}"
+
+
+def _bounded(text: str) -> str:
+    # A user's million digits must not become a million-digit fraction.
+    return text.strip() if len(text) <= TEXT_LENGTH_MAX else "?"

@@ -1,0 +1,102 @@
+"""Parses points in time as people write them: `now+1hour`, `tomorrow noon`, `16:30`, `12/24-8:00`, `2027-01-31T16:30`.
+
+Times are in the local time zone. All forms of sbatch's `--begin` and sacct's `--starttime` are supported.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import datetime, timedelta
+
+from node.base.errors import InvalidValue
+from node.base.notation.quantities import parse_duration
+
+EXPECTED = "expected now+1hour, 16:30, tomorrow, 12/24 or 2027-01-31T16:30"
+_HOURS = {"midnight": 0, "noon": 12, "fika": 15, "teatime": 16}
+_DAYS = {"today": 0, "tomorrow": 1}
+_UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
+_RELATIVE = re.compile(
+    r"now(?:([+-])(\d{1,9})(s|sec|second|m|min|minute|h|hour|d|day|w|week|)s?)?", re.ASCII | re.IGNORECASE
+)
+_PART = re.compile(
+    r"(?P<word>[a-z]{4,})"
+    r"|(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d))?(?:\s*(?P<half>[ap]m))?"
+    r"|(?P<iso>\d{4}-\d\d?-\d\d?)"
+    r"|(?P<month>\d\d?)[./]?(?P<day>\d\d?)(?:[./]?(?P<year>\d\d))?",
+    re.ASCII | re.IGNORECASE,
+)
+
+
+def read_moment(text: str, field: str, now_unix_s: float, *, past: bool = False) -> float:
+    """Return seconds since 1970; InvalidValue. Without a day the next such time is meant, with `past` the last."""
+    if match := _RELATIVE.fullmatch(text.replace(" ", "")):
+        shift_s = int(match[2] or 0) * _UNITS[(match[3] or "")[:1].lower()]
+        return now_unix_s - shift_s if match[1] == "-" else now_unix_s + shift_s
+    if text.startswith("now+"):
+        return now_unix_s + parse_duration(text.removeprefix("now+"), field)
+    if re.fullmatch(r"uts\d{7,11}", text, re.ASCII):
+        return float(text[3:])
+    try:
+        return _read(text, datetime.fromtimestamp(now_unix_s), past).timestamp()
+    except (ValueError, KeyError, OverflowError):
+        raise InvalidValue(field, text, EXPECTED) from None
+
+
+def parse_since(text: str, now_unix_s: float, field: str = "since") -> float:
+    """Return a moment that has been, as seconds since 1970: so long ago, the last such time of day, or a date."""
+    text = text.strip()
+    if re.fullmatch(r"\d{10}(\.\d+)?", text, re.ASCII):
+        return float(text)
+    if text in ("today", "yesterday"):
+        midnight = datetime.fromtimestamp(now_unix_s).replace(hour=0, minute=0, second=0, microsecond=0)
+        return (midnight - timedelta(days=1 if text == "yesterday" else 0)).timestamp()
+    with suppress(InvalidValue):
+        return now_unix_s - parse_duration(text.removesuffix("ago"), field)
+    with suppress(ValueError):
+        return datetime.fromisoformat(text).timestamp()
+    if _PART.fullmatch(text) and ":" in text:
+        moment = read_moment(text, field, now_unix_s, past=True)
+        return moment if moment <= now_unix_s else moment - 86_400.0
+    raise InvalidValue(field, text, "expected how long ago, or when: 10m, 16:30, 2027-01-31T16:30")
+
+
+def _read(text: str, now: datetime, past: bool) -> datetime:
+    """Build a moment from a date and a time, either of which may be missing. Raises ValueError, KeyError."""
+    day, clock, has_year = None, None, True
+    rest = text.strip()
+    while rest:
+        part = _PART.match(rest)
+        if part is None:
+            raise ValueError(rest)
+        rest = re.sub(r"^(?:[\s-]+|T(?=\d))", "", rest[part.end() :])
+        if word := (part["word"] or "").lower():
+            if word in _DAYS:
+                day = now + timedelta(days=_DAYS[word])
+            else:
+                clock = (_HOURS[word], 0, 0)
+        elif part["hour"]:
+            clock = (_hour(int(part["hour"]), part["half"] or ""), int(part["minute"]), int(part["second"] or 0))
+        elif part["iso"]:
+            day = datetime(*map(int, part["iso"].split("-")))  # type: ignore[arg-type]
+        else:
+            has_year = part["year"] is not None
+            day = datetime(2000 + int(part["year"]) if has_year else now.year, int(part["month"]), int(part["day"]))
+    if day is None and clock is None:
+        raise ValueError(text)
+    hour, minute, second = clock or (0, 0, 0)
+    moment = (day or now).replace(hour=hour, minute=minute, second=second, microsecond=0)
+    if day is None and moment <= now and not past:
+        return moment + timedelta(days=1)
+    if not has_year and (moment > now if past else moment <= now):
+        return moment.replace(year=moment.year + (-1 if past else 1))
+    return moment
+
+
+def _hour(hour: int, half: str) -> int:
+    """Return the hour of 24; with `am` or `pm` the text has one of 12."""
+    if not half:
+        return hour
+    if not 1 <= hour <= 12:
+        raise ValueError(hour)
+    return hour % 12 + 12 * (half.lower() == "pm")

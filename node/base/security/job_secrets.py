@@ -1,0 +1,81 @@
+"""Seals the secrets and configs of jobs when a job is submitted; only the node that runs it opens them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+import msgspec
+
+from cluster.encryption import KeyRing
+from node.base.errors import InvalidValue, NodeError
+from node.base.security.secret_box import SecretBox
+from scheduler.model.job import JobSpec
+from scheduler.model.spec.files import SECRET_BYTES_MAX, Config, Files, Secret
+
+PURPOSE = "job secrets"
+_NONE = Files()
+_Kind = TypeVar("_Kind", Secret, Config)
+
+
+class SecretUnreadable(NodeError):
+    """The key that sealed a secret has been removed. The text names the secret, never its content."""
+
+
+class JobSecrets:
+    """Seals and opens with one cluster's keys. A ring of None: a node without a key, which accepts no secrets."""
+
+    def __init__(self, ring: KeyRing | None) -> None:
+        self._box = SecretBox(ring, PURPOSE)
+
+    def seal(self, owner: str, spec: JobSpec, known: Files = _NONE) -> JobSpec:
+        """Return the spec with its secrets and configs sealed. Raises InvalidValue, which never quotes a secret.
+
+        A sealed one among the `known` is returned as it is, so that the same spec gives the same result again.
+        """
+        files = spec.files
+        if not files.secrets and not files.configs:
+            return spec
+        seals = {each.name: each.sealed for each in known.secrets}
+        seals |= {each.target: each.sealed for each in known.configs}
+        files = msgspec.structs.replace(
+            files,
+            secrets=tuple(self._sealed(owner, "files.secrets", each, seals) for each in files.secrets),
+            configs=tuple(self._sealed(owner, "files.configs", each, seals) for each in files.configs),
+        )
+        return msgspec.structs.replace(spec, files=files)
+
+    def open(self, owner: str, secret: Secret | Config) -> bytes:
+        """Return the content of a sealed secret. Raises SecretUnreadable."""
+        content = self._box.open(secret.sealed, _context(owner, secret.path))
+        if content is not None:
+            return content
+        raise SecretUnreadable(
+            f"the secret {secret.path} can't be opened: the key it was sealed under was removed; submit the job anew"
+        )
+
+    def _is_same(self, owner: str, secret: Secret | Config, known: bytes) -> bool:
+        if secret.sealed:
+            return secret.sealed == known
+        return self._box.open(known, _context(owner, secret.path)) == secret.content
+
+    def _sealed(self, owner: str, part: str, secret: _Kind, seals: Mapping[str, bytes]) -> _Kind:
+        field = f"{part} {secret.path[:64]}"
+        known = seals.get(secret.path)
+        if known is not None and self._is_same(owner, secret, known):
+            return msgspec.structs.replace(secret, content=b"", sealed=known)
+        if secret.sealed:
+            raise InvalidValue(field, "sealed", "send its content; nodes seal it themselves")
+        # Empty configuration files are common. An empty secret usually comes from a variable that is not set.
+        least = 0 if isinstance(secret, Config) else 1
+        if not least <= len(secret.content) <= SECRET_BYTES_MAX:
+            expected = f"expected {least} to {SECRET_BYTES_MAX:,} bytes"
+            raise InvalidValue(field, f"{len(secret.content)} bytes", expected)
+        if not self._box.usable:
+            raise InvalidValue(field, "not sealable", "expected a cluster with a key (cluster.key_file)")
+        sealed = self._box.seal(secret.content, _context(owner, secret.path))
+        return msgspec.structs.replace(secret, content=b"", sealed=sealed)
+
+
+def _context(owner: str, name: str) -> str:
+    return f"{owner}\0{name}"

@@ -1,0 +1,64 @@
+"""Escapes control characters in all text that a command prints to stdout and stderr.
+
+Names, commands, reasons and health-check output come from other users. Filtering the streams protects every `print`,
+including future ones. A stream cannot distinguish a newline in a value from the end of a line, so a value within a line
+also needs `printable`, which tables and error messages apply.
+
+Bytes are not filtered: a task's own output is written to `buffer` or to the file descriptor.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable
+from typing import Any, TextIO, cast
+
+from node.base.plain_text import without_controls
+
+_MARK = f"\0{os.urandom(8).hex()}\0"
+"""Encloses text that is written unchanged. It is random, so that text from other users cannot contain it."""
+
+
+class _EscapingStream:
+    def __init__(self, stream: TextIO) -> None:
+        self.stream = stream
+
+    def write(self, text: str) -> int:
+        pieces = text.split(_MARK)
+        pieces[::2] = map(without_controls, pieces[::2])
+        self.stream.write("".join(pieces))
+        return len(text)
+
+    def writelines(self, lines: Iterable[str]) -> None:
+        for line in lines:
+            self.write(line)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stream, name)
+
+
+class EscapedOutput:
+    """A context manager that filters `sys.stdout` and `sys.stderr`."""
+
+    def __enter__(self) -> None:
+        self._streams = sys.stdout, sys.stderr
+        sys.stdout, sys.stderr = (cast("TextIO", _EscapingStream(each)) for each in self._streams)
+
+    def __exit__(self, *_: object) -> None:
+        sys.stdout, sys.stderr = self._streams
+
+
+def verbatim(text: str, stream: TextIO | None = None) -> str:
+    """Mark text, such as Fofoca's own colour codes, to pass the filter of `stream` (default: stdout) unchanged."""
+    return f"{_MARK}{text}{_MARK}" if isinstance(stream or sys.stdout, _EscapingStream) else text
+
+
+def unfiltered(stream: TextIO) -> TextIO:
+    """Return the stream behind the filter, for code that draws on the terminal."""
+    return stream.stream if isinstance(stream, _EscapingStream) else stream
+
+
+def print_file(text: str) -> None:
+    """Print a stored file, such as a batch script. It is exact in a pipe or file, and escaped on a terminal."""
+    sys.stdout.write(text if sys.stdout.isatty() else verbatim(text))

@@ -1,0 +1,40 @@
+"""Runs a command on several things: an error with one of them is reported, and the others are still done."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+import click
+
+from node.base.errors import ApiProblem
+from node.base.plain_text import printable
+from node.cli.exit_codes import TASK_FAILED
+
+UNKNOWN_CALLER, CONFLICT = 401, 409
+T = TypeVar("T")
+
+
+def for_each(things: Iterable[T], act: Callable[[T], object]) -> None:
+    """Call `act` on each thing. It may return False if it has reported that there was nothing to do.
+
+    The exit code is that of the first problem, or 1 if the only problems were things in the wrong state.
+    """
+    first: ApiProblem | None = None
+    failed = False
+    for thing in things:
+        try:
+            failed = act(thing) is False or failed
+        except ApiProblem as problem:
+            if problem.status == UNKNOWN_CALLER:
+                raise
+            if first is None and problem.status != CONFLICT:
+                first = problem
+            else:
+                print(f"fofoca: {printable(str(problem))}", file=sys.stderr)
+            failed = True
+    if first is not None:
+        raise first
+    if failed:
+        raise click.exceptions.Exit(TASK_FAILED)

@@ -1,0 +1,261 @@
+"""What a Docker Compose file has a service find in its file system: volumes, files in memory, configs and secrets."""
+
+from __future__ import annotations
+
+import os
+import re
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from node.cli.compose.keys import check_declaration
+from node.cli.compose.values import ComposeFile, Table, Wrong, filled, list_of, table_of, truth_of
+from scheduler.model.spec.files import SECRET_BYTES_MAX
+
+TMPFS_SIZE = "64M"
+"""Of a file system in memory whose size the file leaves open."""
+_VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
+_HONOURED_OPTIONS = ("ro", "rw", "private", "rprivate", "")
+_LEFT_OUT_OPTIONS = ("z", "Z", "nocopy", "cached", "delegated", "consistent")
+
+
+class Mount(NamedTuple):
+    """One item of a service's `volumes`, in either syntax."""
+
+    kind: str
+    source: str
+    """A volume's key or a local path. It is empty for an anonymous volume."""
+    target: str
+    options: list[str]
+    settings: Table
+    """The table `volume`, `bind` or `tmpfs` of the long syntax."""
+
+    @property
+    def read_only(self) -> bool:
+        return "ro" in self.options
+
+    @property
+    def destination(self) -> str:
+        """Return the target and mode as `--volume` takes them."""
+        return f"{self.target}:ro" if self.read_only else self.target
+
+
+def declaration(section: str, name: str, file: ComposeFile) -> Table:
+    """Return a checked entry of the top-level volumes, networks, secrets or configs. Raises Wrong."""
+    table = table_of(filled((file.document.get(section) or {}).get(name) or {}, file.variables))
+    check_declaration(section, name, table, file)
+    return table
+
+
+def volumes(value: Any, file: ComposeFile) -> Table:
+    """Translate a service's mounts. An anonymous volume is created only if it is inside another mount."""
+    options: dict[str, list[str]] = defaultdict(list)
+    mounts = [_mount(each) for each in list_of(value)]
+    outer = tuple(f"{each.target}/" for each in mounts if each.source)
+    for mount in mounts:
+        _check_options(mount, file)
+        if mount.kind == "tmpfs":
+            pairs = [("tmpfs", f"{mount.target}:{mount.settings.get('size') or TMPFS_SIZE}")]
+        elif mount.kind == "bind":
+            pairs = list(_bind(mount, file))
+        elif mount.source:
+            pairs = list(_named_volume(mount, file))
+        elif mount.target.startswith(outer):
+            pairs = [("volume", f"{_own_name(file.service, mount.target)}:{mount.destination}")]
+        else:
+            pairs = []
+            file.warnings.append(
+                f"the anonymous volume {mount.target} is not created, so its files are lost whenever an instance "
+                f"restarts or is replaced. To keep them, name the volume, as in `data:{mount.target}`."
+            )
+        for option, text in pairs:
+            options[option].append(text)
+    return dict(options)
+
+
+def _check_options(mount: Mount, file: ComposeFile) -> None:
+    for option in mount.options:
+        if option in _LEFT_OUT_OPTIONS:
+            file.left_out.append(f"the option {option} of {mount.target}")
+        elif option not in _HONOURED_OPTIONS:
+            raise Wrong(f"{mount.target}: the mount option {option!r} is not supported; expected ro or rw")
+    if mount.kind == "tmpfs" and (mount.read_only or mount.source):
+        raise Wrong(f"{mount.target}: a tmpfs cannot be read-only or have a source")
+    if mount.settings.get("subpath") and not mount.source:
+        raise Wrong(f"{mount.target}: volume.subpath needs a named volume as its source")
+
+
+def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
+    """Yield the options for a named volume. The deploy looks up one that has `name` or `external`."""
+    key, slash, _ = mount.source.partition("/")
+    declared = declaration("volumes", key, file)
+    if (declared.get("driver") or "local") != "local":
+        raise Wrong(f"volumes.{key}.driver: {declared['driver']!r} is not supported; expected local")
+    external = declared.get("external") or "false"
+    older_name = external.get("name") if isinstance(external, dict) else None  # Compose 2 had `external: {name: x}`
+    is_external = isinstance(external, dict) or truth_of(external)
+    if is_external or declared.get("name"):
+        name = str(older_name or declared.get("name") or key)
+        if _VOLUME_NAME.fullmatch(name) is None:
+            raise Wrong(f"volumes.{key}.name: {name!r} is not valid; expected up to 100 letters, digits, _ . and -")
+        yield "named-volume", f"{key}={name}{':external' if is_external else ''}"
+    subpath = os.path.normpath(str(mount.settings.get("subpath") or "."))
+    if subpath.split("/")[0] in ("", "..") or ":" in subpath or (slash and subpath != "."):
+        raise Wrong(f"{mount.target}: volume.subpath: {subpath!r} is not valid; expected a path inside the volume")
+    yield "volume", f"{mount.source}{'' if subpath == '.' else f'/{subpath}'}:{mount.destination}"
+
+
+def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
+    """Yield the options for a local path. A small file becomes a config, and anything else is copied into a volume."""
+    source, target, here = mount.source, mount.target, _local_path(mount, file)
+    if source.endswith(".sock") or here.is_socket():
+        raise Wrong(f"{source} is a socket of this machine, and the service may run on any node; take it out if the "
+                     "service can do without")  # fmt: skip
+    if not truth_of(mount.settings.get("create_host_path", "true")) and not here.exists():
+        raise Wrong(f"{source} does not exist, and bind.create_host_path is false")
+    if here.is_file() and here.stat().st_size <= SECRET_BYTES_MAX:
+        file.left_out += [] if mount.read_only else [f"that {target} could be written to"]
+        yield "config", f"{target}=@{here}"
+        return
+    if not file.copies_folders:
+        kind = f"a file, larger than {SECRET_BYTES_MAX >> 10} KiB," if here.is_file() else "a folder"
+        raise Wrong(f"{source} is {kind} of this machine, not of the nodes; put what is in it into the image, or "
+                     "have it copied into a volume of your own by --copy-folders")  # fmt: skip
+    option, name = _copy(mount, file)
+    yield option, f"{name}={here}"
+    if here.is_file():
+        yield from (("volume", f"{name}/{here.name}:{mount.destination}"), ("volume-file", target))
+    else:
+        yield "volume", f"{name}:{mount.destination}"
+
+
+def _copy(mount: Mount, file: ComposeFile) -> tuple[str, str]:
+    """Return the option that copies a local path, and the name of its volume.
+
+    A path that no service can write to is copied on every deploy. Its volume has a different name from a writable
+    copy, so that adding `:ro` to a mount later cannot overwrite the data that a service wrote before.
+    """
+    here = _local_path(mount, file)
+    mounts = [(name, _mount(each)) for name, service in file.services.items() for each in service.get("volumes", ())]
+    writable = [(name, each) for name, each in mounts if each.kind == "bind" and not each.read_only]
+    writers = [(name, each) for name, each in writable if _local_path(each, file) == here]
+    if not writers:
+        digest = zlib.crc32(os.fsencode(os.path.normpath(mount.source))) & 0xFFFFFF
+        return "read-only-folder", f"{_volume_name(mount.source)[:22]}-ro-{digest:06x}".lstrip("-")
+    if here.is_file():
+        service, writer = writers[0] if mount.read_only else (file.service, mount)
+        return "folder", _own_name(service, writer.target)
+    name = _folder_name(writers[0][1] if mount.read_only else mount)
+    others = [each.source for _, each in mounts if each.kind == "volume" and each.source == name]
+    for _, each in writable:
+        path = _local_path(each, file)
+        others += [each.source] if _folder_name(each) == name and path != here and not path.is_file() else []
+    if others:
+        raise Wrong(f"{mount.source} and {others[0]} would share the volume {name}. Rename one of them.")
+    return "folder", name
+
+
+def _local_path(mount: Mount, file: ComposeFile) -> Path:
+    return Path(os.path.abspath(file.folder / os.path.expanduser(mount.source)))
+
+
+def _folder_name(mount: Mount) -> str:
+    return _volume_name(mount.source) or "folder"
+
+
+def _own_name(service: str, target: str) -> str:
+    """Return what a volume is called that one service has at one place."""
+    words = _volume_name(f"{service}/{target.rpartition('/')[2].partition('.')[0]}")
+    return f"{words[:25]}-{zlib.crc32(f'{service}:{target}'.encode()) & 0xFFFFFF:06x}".lstrip("-")
+
+
+def _volume_name(path: str) -> str:
+    """Return what a folder's volume is called: by its last names, as `./backend/src` is `backend-src`."""
+    words = re.findall(r"[a-z0-9_]+", path.lower())
+    return "-".join(words[-2:])[-32:].strip("-_")
+
+
+def _mount(written: Any) -> Mount:
+    """Parse the short or the long syntax. Raises Wrong."""
+    if not isinstance(written, dict):
+        source, _, rest = str(written).partition(":")
+        target, _, options = rest.partition(":")
+        if not target:
+            return Mount("volume", "", _plain(source), [], {})
+        return Mount(_kind(source), source, _plain(target), options.split(","), {})
+    source, target = str(written.get("source") or ""), _plain(str(written.get("target") or ""))
+    kind = written.get("type") or _kind(source)
+    if kind not in ("volume", "bind", "tmpfs"):
+        raise Wrong(f"{target}: type: {kind!r} is not supported; expected volume, bind or tmpfs")
+    if not target or (kind == "bind" and not source):
+        raise Wrong(f"{written!r} is not valid; expected a {'source' if target else 'target'}")
+    if other := next((each for each in ("volume", "bind", "tmpfs") if each != kind and written.get(each)), None):
+        raise Wrong(f"{target}: `{other}` does not apply to a mount of type {kind}")
+    settings = table_of(written.get(kind) or {})
+    mode = "ro" if truth_of(written.get("read_only") or "false") else "rw"
+    return Mount(kind, source, target, [mode, settings.get("propagation") or ""], settings)
+
+
+def _kind(source: str) -> str:
+    return "bind" if source.startswith((".", "/", "~")) else "volume"
+
+
+def _plain(target: str) -> str:
+    """Return a path without a slash at its end, as Docker takes it."""
+    return target.rstrip("/") or target
+
+
+def tmpfs(value: Any, file: ComposeFile) -> Table:
+    mounts = []
+    for each in list_of(value):
+        target, _, text = str(each).partition(":")
+        options = {name: setting for name, _, setting in (option.partition("=") for option in text.split(","))}
+        mounts.append(f"{target}:{options.pop('size', TMPFS_SIZE)}")
+        file.left_out += [f"the option {name} of {target}" for name in options if name not in ("", "rw")]
+    return {"tmpfs": mounts}
+
+
+def secrets(value: Any, file: ComposeFile) -> Table:
+    """One whose target is a path is as a config: whoever runs inside may read it."""
+    options: dict[str, list[str]] = {"secret": [], "config": []}
+    for name, target in _named(value):
+        key, text = _source("secrets", name, ("file", "environment"), file)
+        source = f"@{file.folder / os.path.expanduser(text)}" if key == "file" else f"${text}"
+        options["config" if target.startswith("/") else "secret"].append(f"{target or name}={source}")
+    return dict(options)
+
+
+def configs(value: Any, file: ComposeFile) -> Table:
+    contents = []
+    for name, target in _named(value):
+        key, text = _source("configs", name, ("file", "content", "environment"), file)
+        if key == "environment" and file.variables.get(text) is None:
+            raise Wrong(f"{name}: the variable {text} is not set, here or in .env")
+        if key == "file":
+            source = f"@{file.folder / os.path.expanduser(text)}"
+        else:
+            source = f"text:{text if key == 'content' else file.variables[text]}"
+        contents.append(f"{target or f'/{name}'}={source}")
+    return {"config": contents}
+
+
+def _source(section: str, name: str, keys: tuple[str, ...], file: ComposeFile) -> tuple[str, str]:
+    """Return the one key that gives a secret or config its content, and the key's value."""
+    declared = declaration(section, name, file)
+    given = [key for key in keys if declared.get(key) is not None]
+    expected = f"expected one with exactly one of {', '.join(f'`{key}`' for key in keys)} in the top-level `{section}`"
+    external = declared.get("external") or "false"
+    if isinstance(external, dict) or truth_of(external):
+        raise Wrong(f"{name}: {expected}. Fofoca has no store for external {section}.")
+    if len(given) != 1:
+        raise Wrong(f"{name}: {expected}")
+    return given[0], str(declared[given[0]])
+
+
+def _named(value: Any) -> Iterator[tuple[str, str]]:
+    """Yield the names of secrets or configs, each with its target or ""."""
+    for each in list_of(value):
+        table = each if isinstance(each, dict) else {"source": each}
+        yield str(table["source"]), str(table.get("target") or "")

@@ -1,0 +1,511 @@
+"""A service of a Docker Compose file as options of `fofoca service deploy`, by their long names.
+
+What a service can do without is left out, and told; what would make another service of it is refused by name.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import sys
+from collections import ChainMap
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+from node.base.notation.quantities import parse_size
+from node.base.notation.signal_names import is_systemds
+from node.base.plain_text import printable
+from node.cli.compose.document import FILES_MAX, VARIABLES, read_documents
+from node.cli.compose.keys import check_field
+from node.cli.compose.mounts import configs, declaration, secrets, tmpfs, volumes
+from node.cli.compose.shared import one_of, shared_fields
+from node.cli.compose.values import (
+    COMPLETED,
+    FALSE,
+    HEALTHY,
+    STARTED,
+    ComposeFile,
+    SeveralServices,
+    Table,
+    Wrong,
+    filled,
+    list_of,
+    table_of,
+    truth_of,
+)
+from node.cli.exit_codes import CommandError
+from node.cli.options import project
+from node.cli.options.environment import read_lines, read_variables
+from scheduler.model.options import OPTIONS
+from scheduler.services import completion
+from scheduler.services.aliases import labels_of
+from scheduler.text_encoding import BadText
+
+PORTS_MAX = 32
+MEMORY_MOST = "2G"
+"""What a service may use whose file sets no limit: databases need more than what is reserved for each by default."""
+PROFILES = "COMPOSE_PROFILES"
+SAME = {**{option.compose: option.name for option in OPTIONS if option.compose}, "scale": "replicas"}
+"""Fields whose value an option takes as it is."""
+FLAGS = frozenset(option.compose for option in OPTIONS if option.value.form == "flag")
+LEFT_OUT = frozenset((
+    "annotations", "attach", "blkio_config", "cgroup_parent", "cpu_count", "cpu_percent", "cpu_period", "cpu_quota",
+    "build", "develop", "dns", "dns_opt", "dns_search", "domainname", "expose", "external_links", "ipc", "isolation",
+    "label_file", "labels", "logging", "mem_swappiness", "memswap_limit", "oom_kill_disable", "oom_score_adj",
+    "platform", "profiles", "pull_policy", "runtime", "security_opt", "storage_opt", "userns_mode",
+))  # fmt: skip
+"""What a service can do without: all of them are always started again."""
+DOCKERS_CHECK = {"health-interval": "30s", "health-timeout": "30s", "health-start": "0s", "unhealthy": "report"}
+"""Of a check, where its file says nothing."""
+_PORT = re.compile(
+    r"(?:(\[[^]]*\]|[^:]*):(?=[^:]*:))?(?:(?:(\d{1,5})(?:-(\d{1,5}))?)?:)?(\d{1,5})(?:-(\d{1,5}))?(/\w+)?", re.ASCII
+)
+_CONSTRAINT = re.compile(r"node\.(?:labels\.([\w.-]+)|(hostname))\s*(==|!=)\s*(.+)", re.ASCII)
+
+
+class ComposeService(NamedTuple):
+    """A service as its file says it. `awaited`: the most that others wait for of it, by Compose's word; "": nothing."""
+
+    name: str
+    options: Table
+    project: str
+    awaited: str
+
+
+def read_compose(
+    paths: Sequence[str], name: str, in_project: str = "", *, copies_folders: bool = False
+) -> ComposeService:
+    """Return the service that is called so, or the only one. One that the command line calls otherwise is not of the
+    file's project.
+
+    Raises SeveralServices, OSError, BadText and CommandError.
+    """
+    path, *overrides = paths
+    document, services = read_documents(path, overrides)
+    called = {_called(each): each for each in services}
+    variables = _variables(document.get(VARIABLES) or [f"{Path(path).parent}/.env"])
+    variables[project.VARIABLE] = named = in_project or _project(path, document.get("name"), variables)
+    written, services = services, {key: shared_fields(path, key, each, variables) for key, each in services.items()}
+    if twice := next((each for each in services if called[_called(each)] != each), None):
+        raise CommandError(f"{path}: the services {twice} and {called[_called(twice)]} would both be named "
+                           f"{_called(twice)}. Rename one of them.")  # fmt: skip
+    wanted = services if name else _asked_for(path, {key: services[each] for key, each in called.items()}, variables)
+    if not name and len(called) > 1:
+        raise SeveralServices(_in_order(path, wanted))
+    chosen = _called(name) if len(called) > 1 else next(iter(called))
+    if chosen not in called:
+        raise CommandError(f"{path}: there is no service {name}; it has {', '.join(called)}")
+    service = services[called[chosen]]
+    file = ComposeFile(Path(path).parent, document, services, variables, str(called[chosen]), copies_folders)
+    options = _options(path, str(called[chosen]), written[called[chosen]], file)
+    options["job-label"] = [*labels_of(_aliases(services, str(called[chosen]))), *_restart(service)]
+    conditions = {_waits_for(each, str(called[chosen])) for each in services.values()}
+    awaited = next((each for each in (COMPLETED, HEALTHY, STARTED) if each in conditions), "")
+    if name in ("", *services, *called):
+        return ComposeService(chosen, options, named, awaited)
+    return ComposeService(name, options, in_project, awaited)
+
+
+def _aliases(services: Table, name: str) -> list[str]:
+    """Return what else a service is called: by itself, in its networks, and by those that link to it."""
+    said = services[name] if isinstance(services[name], dict) else {}
+    networks = said.get("networks")
+    names_given = [said.get("container_name"), str(said.get("hostname") or "").partition(".")[0]]
+    for each in networks.values() if isinstance(networks, dict) else ():
+        names_given += list_of(each.get("aliases") or []) if isinstance(each, dict) else []
+    links = (link for each in services.values() for link in _links(each))
+    names_given += [alias for service, alias in links if service == name]
+    return sorted({_called(each) for each in names_given if each} - {_called(name)})
+
+
+def _links(service: Any) -> list[tuple[str, str]]:
+    """Return the services that one links to, each with what it calls it, or ""."""
+    said = service.get("links") if isinstance(service, dict) else None
+    return [(name, alias) for name, _, alias in (str(each).partition(":") for each in list_of(said or []))]
+
+
+def _waits_for(service: Any, name: str) -> str:
+    said = (service.get("depends_on") if isinstance(service, dict) else None) or ()
+    how = said.get(name) if isinstance(said, dict) else None
+    if isinstance(how, dict):
+        return str(how.get("condition") or STARTED)
+    return STARTED if name in (*said, *(other for other, _ in _links(service))) else ""
+
+
+def _variables(paths: list[str]) -> dict[str, str | None]:
+    """Return the shell's variables, and those of the files beside it, of which the first counts most."""
+    known: dict[str, str | None] = dict(os.environ)
+    for path in paths:
+        known = {**(_read_variables(Path(path), known) if Path(path).is_file() else {}), **known}
+    return known
+
+
+def _read_variables(path: Path, known: Mapping[str, str | None]) -> dict[str, str | None]:
+    """Read a file of variables as Compose does: values may name others, those known already or further up."""
+    outer = dict(known)
+
+    def fill(value: str, above: Mapping[str, str | None]) -> str:
+        try:
+            return str(filled(value.replace("\\$", "$$"), ChainMap[str, Any](outer, cast(Table, above)), blank=True))
+        except Wrong as error:
+            raise BadText(f"cannot be interpolated: {error}") from None
+
+    return read_variables(str(path), fill)
+
+
+def _asked_for(path: str, services: Table, variables: Mapping[str, str | None]) -> Table:
+    """Return the services that belong to no profile, or to one that COMPOSE_PROFILES names."""
+    asked = set((variables.get(PROFILES) or "").split(","))
+    profiles = {name: list_of(each.get("profiles") or []) for name, each in services.items() if isinstance(each, dict)}
+    others = [name for name, each in profiles.items() if each and not asked & {"*", *each}]
+    if others:
+        print(f"fofoca: {path}: not started, for nobody asks for their profiles ({PROFILES}): {', '.join(others)}",
+              file=sys.stderr)  # fmt: skip
+    if len(others) == len(services):
+        raise CommandError(f"{path}: all services are of profiles; name some by {PROFILES}")
+    wanted = {name: each for name, each in services.items() if name not in others}
+    _check_dependencies(path, wanted, others)
+    return wanted
+
+
+def _check_dependencies(path: str, services: Table, others: list[str]) -> None:
+    """Refuse what Compose refuses: a service that needs one which does not start."""
+    for name, each in services.items():
+        said = (isinstance(each, dict) and each.get("depends_on")) or ()
+        for needed in said:
+            how = (said[needed] if isinstance(said, dict) else None) or {}
+            if _called(needed) not in services and str(how.get("required")).lower() not in FALSE:
+                why = f"is of a profile that {PROFILES} does not name" if _called(needed) in others else "is not there"
+                raise CommandError(f"{path}: services.{name}.depends_on: {needed} {why}")
+
+
+def _project(path: str, own: Any, variables: Table) -> str:
+    try:
+        return project.project_of_file(path, str(filled(own, variables) or ""), variables)
+    except Wrong as error:
+        raise CommandError(f"{path}: name: {error}") from None
+
+
+def _called(name: Any) -> str:
+    """Return a service's name as it can be here."""
+    return str(name).replace("_", "-").lower()
+
+
+def _in_order(path: str, services: Table) -> list[str]:
+    """Return the names of services, each behind those that it depends on."""
+    before = {
+        name: [
+            *map(_called, (isinstance(each, dict) and each.get("depends_on")) or ()),
+            *(_called(other) for other, _ in _links(each)),
+        ]
+        for name, each in services.items()
+    }
+    try:
+        return [name for name in TopologicalSorter(before).static_order() if name in services]
+    except CycleError:
+        raise CommandError(f"{path}: services depend on each other in a circle") from None
+
+
+def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
+    options: Table = {"stop-grace": "10s"}  # Docker's, where stop_grace_period says nothing
+    place = ""
+    try:
+        place = "environment"
+        said = filled(table_of(service).get(place) or {}, file.variables)
+        file.own = dict(each.split("=", 1) for each in _environment(said, file)["env"] if "=" in each)
+        for place, written in table_of(service).items():
+            field = None if place.startswith("x-") else filled(written, file.variables)
+            check_field(place, field, file)
+            for option, value in _field(place, field, file).items():
+                options[option] = [*options.get(option, ()), *value] if isinstance(value, list) else value
+        if str(options.get("stop-signal")).upper().removeprefix("SIG") in ("KILL", "9"):
+            options |= {"stop-signal": None, "stop-grace": "0s"}
+        place = "networks"
+        _check_networks(file)
+        place = "image"
+        options[place] = options.get(place) or _built_image(path, service, file)
+        place = "entrypoint"
+        _check_entrypoint(options)
+    except Wrong as error:
+        raise CommandError(f"{path}: services.{name}.{place}: {error}") from None
+    except (AttributeError, KeyError, TypeError, ValueError):
+        raise CommandError(f"{path}: services.{name}.{place}: is not of the form that Compose files have") from None
+    if file.left_out:
+        # Ofelia's and swarm-cronjob's labels say when a service runs.
+        by_clock = "; `fofoca submit --every` runs jobs by the clock" if ".schedule" in str(service) else ""
+        print(
+            f"fofoca: {path}: left out of {name}: {', '.join(dict.fromkeys(file.left_out))}{by_clock}", file=sys.stderr
+        )
+    for warning in file.warnings:
+        print(printable(f"fofoca: {path}: warning: {name}: {warning}"), file=sys.stderr)
+    return _joined({key: value for key, value in options.items() if value is not None})
+
+
+def _built_image(path: str, service: Table, file: ComposeFile) -> str:
+    """Return what Compose calls the image that it builds for a service."""
+    if not service.get("build"):
+        raise Wrong("is missing; name the one that it runs")
+    image = f"{file.variables[project.VARIABLE]}-{file.service}".lower()
+    print(f"fofoca: {path}: nothing is built here, so {file.service} runs what the cluster has as {image}: `docker "
+          f"compose build`, then `docker save {image} | fofoca image import {image} -`", file=sys.stderr)  # fmt: skip
+    return image
+
+
+def _check_entrypoint(options: Table) -> None:
+    if options.get("entrypoint") == [] and not options.get("command"):
+        raise Wrong("an empty one needs a `command` beside it: the image's own belongs to its entrypoint")
+
+
+def _field(name: str, value: Any, file: ComposeFile) -> Table:
+    if name in FIELDS and value is not None:
+        return FIELDS[name](value, file)
+    if name == "stop_signal" and is_systemds(str(value)):
+        return {"systemd": True}
+    if name in FLAGS:
+        return {SAME[name]: truth_of(value)}
+    if name in SAME:
+        return {SAME[name]: value}
+    if value is None or name.startswith("x-") or str(value).lower() in FALSE:
+        return {}
+    if name not in LEFT_OUT:
+        raise Wrong("is not possible here; take it out if the service can do without")
+    file.left_out.append(name)
+    return {}
+
+
+def _joined(options: Table) -> Table:
+    """Put together what two fields say of one thing."""
+    for amount in ("cpu", "memory"):  # what is only limited has as much for itself
+        options.setdefault(amount, options.get(f"limit-{amount}"))
+    if options["memory"] is None or (
+        "limit-memory" not in options and parse_size(options["memory"]) < parse_size(MEMORY_MOST)
+    ):
+        options["limit-memory"] = MEMORY_MOST
+    if options["cpu"] is None:
+        options |= {"cpu": "100m", "cpu-weight": options.get("cpu-weight", "100")}
+    if options["memory"] == options.get("limit-memory"):  # the limit follows what is asked for, also where that changes
+        options.pop("limit-memory", None)
+    if files := options.pop("env-file", None):  # what the file itself says counts more
+        options["env"] = files + options.get("env", [])
+    entrypoint = options.pop("entrypoint", None)
+    if entrypoint is not None:
+        options["command"] = entrypoint + options.get("command", [])
+    elif options.get("command"):
+        options["args"] = True
+    return {key: value for key, value in options.items() if value is not None}
+
+
+def _words(value: Any) -> list[str]:
+    try:
+        return [str(each) for each in value] if isinstance(value, list) else shlex.split(str(value))
+    except ValueError as error:
+        raise Wrong(f"{value!r} is not valid; expected words as a shell reads them ({error})") from None
+
+
+def _environment(value: Any, file: ComposeFile) -> Table:
+    pairs = value.items() if isinstance(value, dict) else (str(each).split("=", 1) for each in list_of(value))
+    return {"env": [_variable(name, *rest, file=file) for name, *rest in pairs]}
+
+
+def _variable(name: str, value: str | None = None, *, file: ComposeFile) -> str:
+    """Return one as the command line has it; a name alone is the project's own, from the shell or .env."""
+    value = file.variables.get(name) if value is None else value
+    return name if value is None else f"{name}={value}"
+
+
+def _env_file(value: Any, file: ComposeFile) -> Table:
+    long = [each if isinstance(each, dict) else {"path": each} for each in list_of(value)]
+    if len(long) > FILES_MAX:
+        raise Wrong(f"lists {len(long):,} files, and the limit is {FILES_MAX}")
+    variables: dict[str, str | None] = {}
+    for each in long:
+        path = file.folder / str(each.get("path"))
+        if truth_of(each.get("required", "true")) or path.exists():
+            known = {**variables, **file.variables, **file.own}
+            one_of(each.get("format") or "raw", ("raw",))
+            variables |= read_lines(f"{path}") if each.get("format") == "raw" else _read_variables(path, known)
+    return {"env-file": [_variable(name, each, file=file) for name, each in variables.items()]}
+
+
+def _ports(value: Any, _: ComposeFile) -> Table:
+    return {"publish": [each for written in list_of(value) for each in _published(written)]}
+
+
+def _published(written: Any) -> Iterator[str]:
+    """Yield the ports that one line stands for, as `--publish` has them."""
+    if isinstance(written, dict):
+        local = ":local" if written.get("mode") == "host" else ""
+        parts = [written.get(name) for name in ("host_ip", "published", "target")]
+        text = ":".join(str(each) for each in parts if each) + f"/{written.get('protocol') or 'tcp'}"
+    else:
+        text, local = str(written), ""
+    match = _PORT.fullmatch(text)
+    if match is None:
+        raise Wrong(f"{text!r} is not valid; expected HOST:PORT, such as 8080:80")
+    address, host, host_end, first, last, protocol = match.groups()
+    if address not in (None, "", "0.0.0.0", "[::]"):  # noqa: S104 - that it is everywhere is what counts
+        raise Wrong(f"{text!r} is for {address} alone; ports are published at all nodes and addresses: leave it out")
+    count = int(last or first) - int(first) + 1
+    if not 1 <= count <= PORTS_MAX or (host_end and int(host_end) - int(host) + 1 != count):
+        raise Wrong(f"{text!r} is not valid; expected as many ports on both sides, {PORTS_MAX} at most")
+    for place in range(count):
+        outside = f"{int(host) + place}:" if host else ""
+        yield f"{outside}{int(first) + place}{(protocol or '').replace('/tcp', '')}{local}"
+
+
+def _healthcheck(value: Any, _: ComposeFile) -> Table:
+    """Without a test its times are for the image's own. A time of 0 says nothing."""
+    said = table_of(value)
+    test = said.get("test")
+    kind, *words = test if isinstance(test, list) and test else ["CMD-SHELL", test]
+    if truth_of(said.get("disable", "false")) or kind == "NONE":
+        return {"no-healthcheck": True}
+    if kind not in ("CMD", "CMD-SHELL"):
+        raise Wrong(f"test: {kind!r} is not valid; expected CMD, CMD-SHELL or NONE first")
+    command = ["sh", "-c", *words] if kind == "CMD-SHELL" else words
+    names = {"interval": "interval", "timeout": "timeout", "start_period": "start", "retries": "failures"}
+    times = {f"health-{option}": said[name] for name, option in names.items() if not _is_zero(said.get(name))}
+    return {"health-command": shlex.join(map(str, command)), **DOCKERS_CHECK, **times} if test else times
+
+
+def _is_zero(time: Any) -> bool:
+    return re.fullmatch(r"0[a-z]*", str(time or 0)) is not None
+
+
+def _sysctls(value: Any, file: ComposeFile) -> Table:
+    """Those of the network; the others belong to the node, or only new kernels let a container change them."""
+    said = [f"{name}={each}" for name, each in value.items()] if isinstance(value, dict) else list_of(value)
+    file.left_out += [f"the sysctl {each.partition('=')[0]}" for each in said if not each.startswith("net.")]
+    return {"sysctl": [each for each in said if each.startswith("net.")]}
+
+
+def _deploy(value: Any, file: ComposeFile) -> Table:
+    said = table_of(value)
+    if said.get("mode", "replicated") != "replicated":
+        raise Wrong(f"mode {said['mode']} is not possible here; say how many: replicas")
+    placement, update = (table_of(said.get(name) or {}) for name in ("placement", "update_config"))
+    rules = [_constraint(str(each)) for each in placement.get("constraints") or ()]
+    spread = [str(each.get("spread")).removeprefix("node.labels.") for each in placement.get("preferences") or ()]
+    at_once = update.get("parallelism")
+    file.left_out += [f"the spread over {label}" for label in spread[1:]]
+    return {
+        "replicas": said.get("replicas"),
+        "at-once": at_once if at_once != "0" else None,
+        "constraint": rules,
+        "per-node": placement.get("max_replicas_per_node"),
+        "prefer-spread": next(iter(spread), None),
+        **_resources(table_of(said.get("resources") or {})),
+    }
+
+
+def _constraint(text: str) -> str:
+    match = _CONSTRAINT.fullmatch(text.strip())
+    if match is None:
+        raise Wrong(f"{text!r} is not possible here; expected node.labels.NAME == VALUE, or node.hostname")
+    return f"{match[1] or 'node'}{'=' if match[3] == '==' else '!='}{match[4]}"
+
+
+def _resources(said: Table) -> Table:
+    most, least = (table_of(said.get(name) or {}) for name in ("limits", "reservations"))
+    devices = least.get("devices") or ()
+    if any("gpu" not in (each.get("capabilities") or ()) for each in devices):
+        raise Wrong("only GPUs can be reserved as devices; expected `capabilities: [gpu]`")
+    amounts = {
+        "limit-cpu": most.get("cpus"),
+        "limit-memory": most.get("memory"),
+        "pids": most.get("pids"),
+        "cpu": least.get("cpus"),
+        "memory": least.get("memory"),
+        **_gpus(devices),
+    }
+    return {key: each for key, each in amounts.items() if each}
+
+
+def _gpus(devices: Any) -> Table:
+    if devices == "all" or any(each.get("count", "all") == "all" for each in devices):
+        raise Wrong("how many GPUs? `count: 1`, for a task has some of its own")
+    return {"extra": [f"gpu:{each['count']}" for each in devices]}
+
+
+def _ulimits(value: Any, _: ComposeFile) -> Table:
+    pairs = table_of(value).items()
+    both = {name: (each["soft"], each["hard"]) if isinstance(each, dict) else (each,) for name, each in pairs}
+    return {"rlimit": [f"{name}={':'.join(map(_bound, each))}" for name, each in both.items()]}
+
+
+def _bound(value: Any) -> str:
+    return "unlimited" if str(value) == "-1" else str(value)
+
+
+def _hostname(value: Any, file: ComposeFile) -> Table:
+    """Its first label, as it can be here."""
+    label, dot, _ = str(value).partition(".")
+    file.left_out += ["the domain of hostname"] if dot else []
+    return {"hostname": label.replace("_", "-")}
+
+
+def _extra_hosts(value: Any, _: ComposeFile) -> Table:
+    if isinstance(value, dict):
+        return {"add-host": [f"{name}={each}" for name, addresses in value.items() for each in list_of(addresses)]}
+    return {"add-host": list_of(value)}
+
+
+def _networks(value: Any, file: ComposeFile) -> Table:
+    """Of one that all services are in nothing is left out: its aliases count."""
+    file.left_out += ["networks"] if set(value if isinstance(value, dict) else list_of(value)) - {"default"} else []
+    return {}
+
+
+def _check_networks(file: ComposeFile) -> None:
+    """Check the declarations of a service's networks. All services share one network, so no setting applies."""
+    for name in file.services[file.service].get("networks") or ["default"]:
+        declared = declaration("networks", name, file)
+        if (declared.get("driver") or "bridge") not in ("bridge", "overlay"):
+            raise Wrong(f"networks.{name}.driver: {declared['driver']!r} is not supported; expected bridge or overlay")
+        if truth_of(declared.get("internal") or "false"):
+            file.warnings.append(f"the network {name} is declared internal, but the service is not isolated by it.")
+
+
+def _restart(service: Table) -> list[str]:
+    """Return the label of a service that is not to be started again when it has done its work."""
+    policy = (service.get("deploy") or {}).get("restart_policy")
+    said = (policy.get("condition") or "any") if isinstance(policy, dict) else service.get("restart")
+    return [] if said in ("always", "unless-stopped", "any") else [completion.LABEL]
+
+
+def _network_mode(value: Any, _: ComposeFile) -> Table:
+    if value not in ("bridge", "default", "host", "none"):
+        raise Wrong(f"{value!r} is not possible here; expected bridge, host or none")
+    return {"network": value} if value in ("host", "none") else {}
+
+
+FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
+    "command": lambda value, _: {"command": _words(value)},
+    "entrypoint": lambda value, _: {"entrypoint": _words(value)},
+    "environment": _environment,
+    "env_file": _env_file,
+    "ports": _ports,
+    "volumes": volumes,
+    "tmpfs": tmpfs,
+    "healthcheck": _healthcheck,
+    "sysctls": _sysctls,
+    "deploy": _deploy,
+    "gpus": lambda value, _: _gpus(value),
+    "ulimits": _ulimits,
+    "secrets": secrets,
+    "configs": configs,
+    "network_mode": _network_mode,
+    "restart": lambda _value, _: {},  # a label says it
+    "depends_on": lambda _value, _: {},  # counts where all of a file are started
+    "read_only": lambda value, _: {"read-only-root": truth_of(value)},
+    "extra_hosts": _extra_hosts,
+    "networks": _networks,
+    "hostname": _hostname,
+    "pids_limit": lambda value, _: {"pids": None if int(value) <= 0 else value},
+    "cpu_shares": lambda value, _: {"cpu-weight": str(max(1, int(value) * 100 // 1024))},  # a core has 1024 there
+    "links": lambda _value, _: {},  # what they call others these are called in the whole project
+    "container_name": lambda _value, _: {},
+}

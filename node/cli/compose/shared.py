@@ -1,0 +1,80 @@
+"""Interpolates and validates the fields of a Compose service that also concern the other services of its file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from node.cli.compose.values import COMPLETED, FALSE, HEALTHY, STARTED, Table, Wrong, filled, list_of, table_of
+from node.cli.exit_codes import CommandError
+
+
+def shared_fields(path: str, name: str, service: Any, variables: Mapping[str, str | None]) -> Table:
+    """Return the shared fields of a service, interpolated and each in one form. Raises CommandError."""
+    if not isinstance(service, dict):
+        raise CommandError(f"{path}: services.{name}: {service!r} is not valid; expected a table with `image`")
+    fields = {}
+    for key, normalize in SHARED_FIELDS.items():
+        try:
+            if value := filled(service.get(key), variables, blank=True):
+                fields[key] = normalize(value)
+        except Wrong as error:
+            raise CommandError(f"{path}: services.{name}.{key}: {error}") from None
+    return fields
+
+
+def _text(value: Any) -> str:
+    if not isinstance(value, str):
+        raise Wrong(f"{value!r} is not valid; expected a single value")
+    return value
+
+
+def _texts(value: Any) -> list[str]:
+    return [_text(each) for each in list_of(value)]
+
+
+def _tables(value: Any) -> Table:
+    """Return a list of names, or a table of names with settings, as a table of tables."""
+    if isinstance(value, dict):
+        return {name: table_of(each or {}) for name, each in table_of(value).items()}
+    return {name: {} for name in _texts(value)}
+
+
+def _dependencies(value: Any) -> Table:
+    dependencies = _tables(value)
+    for each in dependencies.values():
+        one_of(each.get("condition") or STARTED, (STARTED, HEALTHY, COMPLETED))
+    return dependencies
+
+
+def _restart_policy(value: Any) -> Table:
+    """Return `deploy` with only its restart policy."""
+    policy = table_of(value).get("restart_policy")
+    if policy is None:
+        return {}
+    condition = table_of(policy).get("condition") or "any"
+    return {"restart_policy": {"condition": one_of(condition, ("any", "on-failure", "none"))}}
+
+
+def _restart_mode(value: Any) -> str:
+    mode = _text(value).partition(":")[0]
+    return one_of("no" if mode.lower() in FALSE else mode, ("always", "unless-stopped", "on-failure", "no"))
+
+
+def one_of(value: Any, choices: tuple[str, ...]) -> str:
+    if value not in choices:
+        raise Wrong(f"{value!r} is not valid; expected one of {', '.join(choices)}")
+    return str(value)
+
+
+SHARED_FIELDS: Mapping[str, Callable[[Any], Any]] = {
+    "container_name": _text,
+    "depends_on": _dependencies,
+    "deploy": _restart_policy,
+    "hostname": _text,
+    "links": _texts,
+    "networks": _tables,
+    "profiles": _texts,
+    "restart": _restart_mode,
+    "volumes": list_of,
+}

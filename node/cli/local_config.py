@@ -1,0 +1,44 @@
+"""Finds the configuration of this host's own agent, for commands that work beside it or in its place."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from node.cli import connect
+from node.cli.exit_codes import CommandError
+
+if TYPE_CHECKING:
+    from node.base.config.agent import AgentConfig
+
+USUAL = Path("/etc/fofoca/agent.toml")
+
+config_option = click.option(
+    "--config", "config", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path),
+    help=f"The configuration of the agent. [default: {USUAL}; in `fofoca lab exec`, that node's]",
+)  # fmt: skip
+
+
+def own_config(path: Path | None) -> AgentConfig:
+    """Read the given file, or the usual one. Raises CommandError if there is none, InvalidConfig."""
+    from node.base.config import agent
+
+    path = path or usual()
+    if path is None:
+        raise CommandError(f"there is no {USUAL} that you may read; name the agent's configuration with --config FILE")
+    return agent.load(path)
+
+
+def usual() -> Path | None:
+    """Return the configuration file of the agent that runs here, if it is known."""
+    from node.lab import state
+
+    if name := os.environ.get(connect.IN_LAB):
+        lab = state.load()
+        node = lab.node(name) if lab else None
+        if node is not None:
+            return Path(node.config)
+    return USUAL if os.access(USUAL, os.R_OK) else None

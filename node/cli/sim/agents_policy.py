@@ -1,0 +1,149 @@
+"""`fofoca sim run TRACE --policy fofoca`: the agents' own queue, with a cluster's nodes and settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from node.base.errors import InvalidValue
+from node.cli.exit_codes import CommandError
+from scheduler.text_encoding import BadText, parse_json
+
+if TYPE_CHECKING:
+    from scheduler.model.settings import AnySetting
+    from sim.planning.cluster import Cluster
+    from sim.replay.agents_queue import AgentsQueue
+    from sim.replay.jobs import Schedule, Watch
+    from sim.replay.outages import Outage
+    from sim.text_files import Findings
+    from sim.traces.batch_trace import BatchTrace
+
+Play = Callable[..., "Schedule"]
+EXPECTED = "expected a list, as `fofoca settings show --json` prints it"
+Settings = Sequence[tuple[str, "AnySetting"]]
+settings_option = click.option(
+    "--settings", metavar="FILE.json", help="With --policy fofoca: partitions, accounts, limits; as for `sim run`."
+)
+
+
+def read_settings(path: str | None, policies: Sequence[str], *, through_agents: bool = False) -> Settings:
+    """Read what `fofoca settings show --json` prints, for policies that heed it, or for whole agents on a cluster."""
+    if path is None:
+        return ()
+    from sim.replay.jobs import AGENTS
+    from sim.text_files import read_text
+
+    if AGENTS not in policies and not through_agents:
+        raise CommandError(f"--settings: goes with --policy {AGENTS}, or with --homes and --cluster")
+    try:
+        return to_settings(parse_json(read_text(path)), path)
+    except BadText as error:
+        raise CommandError(f"{path}: {EXPECTED}, but the file {error}") from None
+    except ValueError:
+        raise CommandError(f"{path}: {EXPECTED}") from None
+
+
+def to_settings(entries: object, path: str) -> Settings:
+    """Return settings as the cluster keeps them, from how `GET /v1/settings` lists them."""
+    from node.api.cluster.settings import setting
+    from node.containers.volumes import quotas
+    from scheduler.model.errors import InvalidSpec
+    from scheduler.model.settings import KINDS, check_setting
+
+    if not isinstance(entries, list):
+        raise CommandError(f"{path}: {EXPECTED}")
+    read: list[tuple[str, AnySetting]] = []
+    for entry in entries:
+        fields: dict[str, Any] = dict(entry) if isinstance(entry, dict) else {}
+        kind, name = str(fields.pop("kind", "")), str(fields.pop("name", ""))
+        if kind == quotas.KIND:  # no job of a trace has volumes
+            continue
+        if kind not in KINDS or not name:
+            raise CommandError(f"{path}: entry {len(read) + 1}: kind: {kind!r} is not valid; one of {', '.join(KINDS)}")
+        try:
+            value = setting(kind, fields)
+            assert not isinstance(value, quotas.VolumeRoom)
+            check_setting(f"{kind}/{name}", value)
+        except (InvalidValue, InvalidSpec) as error:
+            raise CommandError(f"{path}: {kind}/{name}: {error}") from None
+        read.append((f"{kind}/{name}", value))
+    return read
+
+
+def on_cluster(source: BatchTrace, cluster: Cluster | None, settings: Settings) -> dict[str, Any]:
+    """Return what whole agents (`sim.agents.many_homes`) have to know of a cluster; without one, nothing."""
+    from sim.planning.site import hosts_of
+    from sim.results.waits import details_of
+
+    if cluster is None:
+        return {}
+    return {"cluster": tuple(hosts_of(cluster, source)), "settings": settings, "details": details_of(source)}
+
+
+def through_own_queue(
+    source: BatchTrace, cluster: Cluster | None, settings: Settings, outages: Sequence[Outage], said: Findings,
+    clairvoyant: bool,
+) -> Play:  # fmt: skip
+    """Return what plays the trace by the agents' own queue; `said` gets what that assumes, and whom it refuses."""
+    from sim.planning.site import hosts_of
+    from sim.replay.agents_queue import AgentsQueue, Rules
+    from sim.replay.job_shapes import Host
+    from sim.replay.jobs import AGENTS, replay_jobs
+    from sim.results.waits import details_of
+
+    settings = usable(source, settings, said, on_nodes=cluster is not None)
+    rules = Rules(details_of(source), settings, begin_unix_s=source.begin_unix_s, outages=outages)
+    # One that may fail needs a name, as others have it.
+    pool = cluster is None and not outages
+    hosts = [Host("machine", source.processors)] if pool else hosts_of(cluster, source)
+
+    def played(policy: str, watch: Watch) -> Schedule:
+        queue = AgentsQueue(hosts, rules, pool=pool)
+        leave_out_refused(queue, source, said)
+        return replay_jobs(source.workload, source.processors, AGENTS, clairvoyant, watch, queue)
+
+    return played
+
+
+def leave_out_refused(queue: AgentsQueue, source: BatchTrace, said: Findings) -> None:
+    for why, count in queue.refusals(source.workload).items():
+        said.leave_out(f"refused by the settings: {why}", count)
+
+
+def _is_about_nodes(value: AnySetting) -> bool:
+    from scheduler.model.settings import Partition, Reservation
+
+    return isinstance(value, Reservation) or (isinstance(value, Partition) and bool(value.constraints))
+
+
+def without_nodes(settings: Settings, said: Findings) -> Settings:
+    """Return settings for nodes that are yet to be bought: partitions have all of them, and none is reserved."""
+    from msgspec.structs import replace
+
+    from scheduler.model.settings import Partition, Reservation
+
+    if about := [name for name, value in settings if _is_about_nodes(value)]:
+        said.assume("settings that name nodes can't mean these: partitions have all, none is reserved", about[0])
+    kept = ((name, value) for name, value in settings if not isinstance(value, Reservation))
+    return [(name, replace(value, constraints=()) if isinstance(value, Partition) else value) for name, value in kept]
+
+
+def usable(source: BatchTrace, settings: Settings, said: Findings, *, on_nodes: bool) -> Settings:
+    """Return the settings that can count for a trace; `said` gets what is assumed. Without nodes, CommandError for
+    settings that name some."""
+    from scheduler.model.settings import Preemption, PreemptMode, Reservation
+
+    if any(isinstance(value, Preemption) and value.mode is PreemptMode.FREEZE for _, value in settings):
+        said.assume("nothing is preempted: what has a time limit is not frozen, and here all jobs have one")
+    if not on_nodes and (about := [name for name, value in settings if _is_about_nodes(value)]):
+        raise CommandError(f"--settings: {about[0]} is about nodes: add --cluster CLUSTER.toml")
+    if not source.begin_unix_s and any(isinstance(value, Reservation) for _, value in settings):
+        said.assume("reservations do not count: the trace does not say when it began")
+        settings = [(name, value) for name, value in settings if not isinstance(value, Reservation)]
+    if settings and not source.details:
+        said.assume("the trace names no users: they are u1, u2, ... by their numbers")
+    if on_nodes and not source.knows_memory:
+        said.assume("the trace does not say how much memory jobs had: nodes' memory does not count")
+    return settings

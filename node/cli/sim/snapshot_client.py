@@ -1,0 +1,46 @@
+"""The live cluster as the simulator's copy of it: asked for page by page, read from a file, or both refused clearly."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+from node.base.errors import ApiProblem, ClientError
+from node.cli import connect
+from node.cli.exit_codes import CommandError
+
+if TYPE_CHECKING:
+    from sim.planning.live_snapshot import Live
+
+PAGES_MAX = 100_000
+
+
+def copy_cluster() -> Live:
+    """Ask every node for what it knows; those that don't answer are named in the copy and on stderr."""
+    from scheduler.snapshot import NodeSnapshot
+    from sim.planning.live_snapshot import Live, decode_page, joined
+
+    agents = connect.agents()
+    states = {str(node["name"]): str(node["state"]) for node in agents.get("/v1/nodes").json()}
+    taken_unix_s, copies, missing = time.time(), [], []
+    for name in sorted(states):
+        pages: list[NodeSnapshot] = []
+        after: int | None = 0
+        try:
+            while after is not None and len(pages) < PAGES_MAX:
+                answer = agents.get(f"/v1/nodes/{quote(name, safe='')}/snapshot", after=after)
+                pages.append(decode_page(answer.body))
+                after = pages[-1].next
+        except ApiProblem as error:
+            if error.status == 403:
+                raise CommandError(f"a copy of the cluster is for operators: {error}") from None
+            missing.append(name)
+        except ClientError:
+            missing.append(name)
+        if after is None:
+            copies.append(joined(pages))
+    if missing:
+        print(f"fofoca: no answer from {', '.join(missing)}; their jobs are not in the copy", file=sys.stderr)
+    return Live(taken_unix_s=taken_unix_s, states=states, missing=tuple(missing), nodes=tuple(copies))

@@ -1,0 +1,267 @@
+"""Translates an allocation into a container's spec, and a container's exit into a task's result.
+
+Pure translation: the words of the scheduler on one side, those of the runtime on the other.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from typing import Any
+
+import msgspec
+
+from node.base.config.sections import RuntimeSection as RuntimeSettings
+from node.containers.allocations.slurm_variables import slurm_variables
+from node.containers.images.config import EMPTY, ImageConfig
+from node.containers.images.errors import ImageError
+from node.containers.images.stack import ImageStack, User
+from node.containers.runtime.launcher import SCRIPT
+from node.containers.runtime.protocol import Exit
+from node.containers.runtime.spec import DEFAULT_PATH, SYSTEMD_HALT, ContainerSpec
+from scheduler.model.job import JobSpec
+from scheduler.model.spec.limits import cpu_limit_milli_min
+from scheduler.model.spec.networking import GATEWAY
+from scheduler.model.spec.user import PIDS_PER_CORE, HostUser
+from scheduler.model.task import Allocation, Result
+from scheduler.overcommit.relief import kernel_score
+
+TMPFS_SHARE_MAX = 2
+"""A container's temporary files in memory are charged to it; they may fill one part in this many of its memory."""
+
+KEEP_ROOM = ("/bin/sleep", "infinity")
+"""The command of a gang's members that only reserve room for the script on the first node. Their PATH is the user's."""
+
+UNBOUND = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
+"""Open MPI binds tasks to a node's first cores, those of every job to the same ones, unless told otherwise."""
+
+ALLOCATION = "allocation"
+LEASE_PASSED = "its lease passed without an answer from its home"
+NO_MEMORY = "killed when its node had no memory left, though it had no more than it asked for"
+
+
+class NoCommand(ImageError):
+    """Neither the job nor its image says what to run; no other node could tell either."""
+
+
+class Offered(msgspec.Struct, frozen=True):
+    """What a node has for tasks. `memory_once`: it promises no memory to two of them."""
+
+    cpu_milli: int
+    memory_bytes: int
+    memory_once: bool = True
+
+
+def container_spec(
+    allocation: Allocation,
+    settings: RuntimeSettings,
+    *,
+    node: str,
+    offered: Offered,
+    image: ImageStack | None,
+    user_base: int,
+    cluster: str = "",
+) -> ContainerSpec:
+    """Return the container for an allocation, without a network.
+
+    A limit that the job leaves open is set all the same: memory to what was requested, CPU to what the node offers to
+    tasks, so that idle cores may be used and the host's own share may not. What the job leaves open of its command,
+    environment, user and directory is as its image says. Raises ImageError.
+    """
+    spec = allocation.spec
+    user = image.user(spec.security.user) if image is not None else None
+    config = image.config if image is not None else EMPTY
+    limits = usual_limits(spec, settings, offered)
+    argv, first = _argv(allocation, image), image is not None and not spec.has_init
+    systemd = image is not None and first and (spec.life.systemd or image.is_systemd(argv[0]))
+    stop_signal = spec.life.stop_signal or (image.stop_signal if image is not None else "")
+    return ContainerSpec(
+        name=str(allocation.id),
+        argv=argv,
+        env=_environment(allocation, node, config, user, cluster, offered.cpu_milli // 1000),
+        rootfs=image.roots[0] if image is not None else None,
+        bases=image.roots[1:] if image is not None else (),
+        workdir=_directory(spec) or config.workdir or "/",
+        user=(user.uid, user.gid) if user is not None else (0, 0),
+        groups=user.groups if user is not None else (),
+        added_groups=image.groups(spec.security.groups) if image is not None else (),
+        sysctls=spec.networking.sysctls,
+        terminal=spec.life.terminal,
+        stdin_open=spec.life.stdin_open,
+        hostname=_hostname(allocation),
+        hosts=tuple(map(_host, spec.networking.hosts)),
+        reuse=str(allocation.id.job) if spec.shares_containers else "",
+        first=first,
+        systemd=systemd,
+        user_base=user_base,
+        time_limit_s=spec.time_limit_s,
+        stop_grace_s=spec.stop_grace_s,
+        stop_signal=stop_signal or (SYSTEMD_HALT if systemd else "TERM"),
+        warn_signal=spec.life.warn_signal,
+        warn_s=spec.life.warn_s,
+        warn_alone=spec.life.warn_alone,
+        warn_steps=spec.is_batch_script and not spec.life.warn_alone,
+        log_bytes_max=settings.log_bytes_max,
+        tmpfs_bytes=_tmpfs_bytes(settings, limits["memory_bytes"]),
+        labels=labels_of(allocation),
+        **limits,
+    )
+
+
+def _tmpfs_bytes(settings: RuntimeSettings, memory_bytes: int) -> int:
+    """Return the size of the tmpfs that the operator configured for /tmp, or 0 if there is none."""
+    configured = settings.tmpfs_bytes or 0
+    return min(configured, memory_bytes // TMPFS_SHARE_MAX or configured)
+
+
+def _hostname(allocation: Allocation) -> str:
+    id_ = allocation.id
+    return allocation.spec.networking.hostname or f"job{id_.job}{'' if allocation.spec.reuse else f'-{id_.index}'}"
+
+
+def _host(text: str) -> tuple[str, str]:
+    name, _, address = text.partition("=")
+    return name, "" if address == GATEWAY else address
+
+
+def labels_of(allocation: Allocation) -> tuple[tuple[str, str], ...]:
+    """Return the labels that a container keeps of its allocation, for an agent that has lost its ledger."""
+    return ((ALLOCATION, b64encode(msgspec.msgpack.encode(allocation)).decode("ascii")),)
+
+
+def allocation_of(spec: ContainerSpec | None) -> Allocation | None:
+    written = dict(spec.labels).get(ALLOCATION) if spec is not None else None
+    return None if written is None else msgspec.msgpack.decode(b64decode(written), type=Allocation)
+
+
+def usual_limits(spec: JobSpec, settings: RuntimeSettings, offered: Offered) -> dict[str, Any]:
+    """Return the limits that every container has, by the fields of ContainerSpec."""
+    cpu_limit_milli = spec.limit.cpu_milli or max(offered.cpu_milli, spec.request.cpu_milli)
+    return {
+        "memory_bytes": spec.limit.memory_bytes or spec.request.memory_bytes,
+        "cpu_milli": spec.request.cpu_milli,
+        "cpu_limit_milli": max(cpu_limit_milli, cpu_limit_milli_min(spec.limits.cpu_period_us)),
+        "pids_max": min(spec.pids_max, _pids_max(spec, settings)),
+        "oom_score": _oom_score(spec, offered),
+    }
+
+
+def _oom_score(spec: JobSpec, offered: Offered) -> int:
+    asked_bytes = spec.request.memory_bytes
+    keeps = spec.limit.memory_bytes <= asked_bytes and (offered.memory_once or spec.limits.guaranteed)
+    return kernel_score(asked_bytes, offered.memory_bytes, keeps=keeps)
+
+
+def _pids_max(spec: JobSpec, settings: RuntimeSettings) -> int:
+    """Return how many processes and threads a job may have, its operator's setting aside."""
+    of_user = PIDS_PER_CORE * max(1, spec.request.cpu_milli // 1000) if spec.user is not None else 0
+    return max(settings.pids_max, of_user)
+
+
+def runs_script(allocation: Allocation) -> bool:
+    """Whether this task is the one of its gang that runs the script, or is in none."""
+    return not allocation.spec.has_leader or allocation.id.index == 0
+
+
+def _argv(allocation: Allocation, image: ImageStack | None) -> tuple[str, ...]:
+    spec = allocation.spec
+    if spec.script is not None and spec.script.is_written:
+        return (SCRIPT, *spec.script.arguments) if runs_script(allocation) else KEEP_ROOM
+    if spec.argv:
+        return spec.argv
+    if image is None:
+        raise NoCommand("the job names no command, and this node runs plain processes, which know no image's")
+    command = image.config.entrypoint + spec.arguments if spec.arguments else image.config.command
+    if not command:
+        raise NoCommand(f"the job names no command, and the image {spec.image} has none of its own")
+    return command
+
+
+def _directory(spec: JobSpec) -> str:
+    """Return where a job's command is to run. A script without a user of the hosts has its own folder nowhere."""
+    return spec.script.directory if spec.script is not None and not spec.script.is_written else ""
+
+
+def _environment(
+    allocation: Allocation, node: str, config: ImageConfig, user: User | None, cluster: str, cores: int
+) -> tuple[tuple[str, str], ...]:
+    """Return the task's clean environment: ours, then the image's, so that the user's word is the last. For plain
+    processes the runtime sets the home directory.
+
+    But for a script: it may come with the whole environment of another job, in which it was submitted.
+    """
+    account = allocation.spec.user
+    of_task = {
+        "FOFOCA_JOB_ID": str(allocation.id.job),
+        "FOFOCA_TASK_INDEX": str(allocation.id.index),
+        "FOFOCA_ATTEMPT": str(allocation.id.attempt),
+        "FOFOCA_NODE": node,
+        **_gang_environment(allocation),
+    }
+    known = {
+        "PATH": DEFAULT_PATH,
+        **({"HOSTNAME": _hostname(allocation)} if user is not None else {}),
+        **({"HOME": user.home} if user is not None else {}),
+        **({"TERM": "xterm"} if allocation.spec.life.terminal else {}),
+        **({"TMPDIR": "/tmp"} if allocation.spec.script is not None else {}),  # noqa: S108 (the job's own)
+        **dict(config.variables),
+        **(_account_environment(account) if account is not None else {}),
+        **(UNBOUND if allocation.spec.script is not None and not _has_own_cores(allocation.spec) else {}),
+        **of_task,
+    }
+    variables = slurm_variables(allocation, node, cluster, cores)
+    last = {**of_task, **variables} if variables else {}
+    return tuple({**known, **dict(allocation.spec.env), **last}.items())
+
+
+def _has_own_cores(spec: JobSpec) -> bool:
+    return spec.limits.exclusive_cores > 0 or spec.queueing.exclusive
+
+
+def _account_environment(account: HostUser) -> dict[str, str]:
+    """As login(1) sets it."""
+    return {"HOME": account.home, "USER": account.name, "LOGNAME": account.name, "SHELL": account.shell}
+
+
+def _gang_environment(allocation: Allocation) -> dict[str, str]:
+    """Return the variables for a member of a gang: its rank, the number of members, and where the others are."""
+    gang, job = allocation.spec.gang, allocation.id.job
+    if gang is None:
+        return {}
+    return {
+        "FOFOCA_RANK": str(allocation.id.index),
+        "FOFOCA_LOCAL_RANK": str(allocation.id.index % gang.tasks_per_node),
+        "FOFOCA_SIZE": str(gang.size),
+        "FOFOCA_TASKS_PER_NODE": str(gang.tasks_per_node),
+        "FOFOCA_PEERS": ",".join(f"job{job}-{rank}" for rank in range(gang.size)),
+        "FOFOCA_NODES": ",".join(allocation.gang_nodes),
+    }
+
+
+def result(exit_: Exit, spec: JobSpec) -> Result:
+    """Return the result of an attempt whose container ended like this.
+
+    One stopped by its lease has none of its own; nor has one that was killed for what others took: that is its node's
+    fault, and homes of the first release know no other way to be told so.
+    """
+    hurt = exit_.killed_for_others and exit_.exit_code != 0 and not exit_.timed_out
+    innocent = hurt and not _took_more(exit_, spec)
+    own = not exit_.lease_expired and not innocent
+    return Result(
+        exit_code=exit_.exit_code if own else None,
+        signal=exit_.signal if own else None,
+        oom_killed=exit_.oom_killed or (hurt and not innocent),
+        timed_out=exit_.timed_out,
+        error=LEASE_PASSED if exit_.lease_expired else NO_MEMORY if innocent else exit_.error,
+        memory_peak_bytes=exit_.memory_peak_bytes,
+        cpu_ns=exit_.cpu_ns,
+        started_unix_s=exit_.started_unix_s or 0.0,
+        ended_unix_s=exit_.ended_unix_s,
+        written=exit_.written,
+        unfit=innocent and not exit_.lease_expired,
+    )
+
+
+def _took_more(exit_: Exit, spec: JobSpec) -> bool:
+    """Whether a task had more memory than it asked for, as far as it may; files that it read count with the rest."""
+    asked_bytes = spec.request.memory_bytes
+    return spec.limit.memory_bytes > asked_bytes and exit_.memory_peak_bytes > asked_bytes

@@ -1,0 +1,58 @@
+"""Parts the containers of a range's tasks into what all have in common, and the little that each has of its own.
+
+A whole spec for each would cost more than its command. Pure translation; a test holds the sum against the spec that a
+task has alone.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from collections.abc import Iterator
+from dataclasses import replace
+
+import msgspec
+
+from node.base.notation.task_ranges import id_of_element
+from node.containers.allocations.container_spec import labels_of
+from node.containers.allocations.resources.host_grants import HostGrants
+from node.containers.runtime.spec import ContainerSpec
+from scheduler.model.task import Allocation
+from scheduler.model.task_range import TaskRange
+
+RANGE, INDEX = "range", "FOFOCA_TASK_INDEX"
+
+
+def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -> ContainerSpec:
+    """Return what all tasks have in common, from the spec of one of them. It knows its range, for the next agent."""
+    own = _own_variables(allocation)
+    env = tuple((name, value) for name, value in first.env if name not in own)
+    label = b64encode(msgspec.msgpack.encode(work)).decode("ascii")
+    return replace(first, name=str(work.id), env=env, labels=((RANGE, label),))
+
+
+def range_of(common: ContainerSpec) -> TaskRange:
+    return msgspec.msgpack.decode(b64decode(dict(common.labels)[RANGE]), type=TaskRange)
+
+
+def own_texts(allocation: Allocation, host: HostGrants) -> Iterator[str]:
+    """Yield what a worker has to know of a task (node/containers/runtime/range_directory.py)."""
+    yield f"n{allocation.id}"
+    for name, value in _own_variables(allocation).items():
+        yield f"V{name}={value}"
+    if (session := host.session(allocation)) is not None:
+        yield from (f"i{session.stdin}", f"o{session.stdout}", f"e{session.stderr}", f"l{session.label}")
+
+
+def whole_spec(common: ContainerSpec, allocation: Allocation, host: HostGrants, within: str) -> ContainerSpec:
+    """Return the spec of a task that lasts."""
+    env = (*common.env, *_own_variables(allocation).items())
+    session, labels = host.session(allocation), labels_of(allocation)
+    return replace(common, name=str(allocation.id), env=env, session=session, labels=labels, within=within)
+
+
+def _own_variables(allocation: Allocation) -> dict[str, str]:
+    spec, index = allocation.spec, str(allocation.id.index)
+    if spec.script is None or spec.array is None:
+        return {} if any(name == INDEX for name, _ in spec.env) else {INDEX: index}
+    number = str(id_of_element(allocation.id.job, allocation.id.index, spec.array))
+    return {INDEX: index, "SLURM_ARRAY_TASK_ID": index, "SLURM_JOB_ID": number, "SLURM_JOBID": number}

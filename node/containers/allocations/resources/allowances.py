@@ -1,0 +1,199 @@
+"""What this node's operator allows containers: volumes, system call filters, capabilities, an SELinux context.
+
+Owns the step from a job's words to what a runtime is given, and the labels by which other nodes know of it. What a job
+asks beyond is refused by name; placement knows the labels, so this is rarely needed. May not know: runtimes.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator, Mapping
+from itertools import chain
+from pathlib import Path
+
+import msgspec
+
+from node.base import logs
+from node.base.config.sections import FilesSection as FilesSettings
+from node.base.config.sections import SecuritySection as SecuritySettings
+from node.base.errors import DiskFull, InvalidConfig, NodeError
+from node.base.host.mounts.staged_mounts import scratch_obstacle
+from node.base.host.mounts.volumes import SHARED_HOMES, VolumeRoot, read_roots
+from node.containers.runtime.spec import Feature, FileMounts, Privileges, VolumeMount
+from scheduler.model.formatting import format_size
+from scheduler.model.spec.files import OWN
+from scheduler.model.spec.security import CAPABILITIES_DEFAULT, capabilities
+from scheduler.model.task import Allocation
+from scheduler.placement.requirements import PROCESSES
+
+PROFILE_BYTES_MAX = 256 << 10
+SELINUX = Path("/sys/fs/selinux/enforce")
+APPARMOR = Path("/sys/kernel/security/apparmor/profiles")
+
+log = logs.get("allowances")
+
+
+class NotAllowed(NodeError):
+    """The job asks for more than the operator allows. The text names both."""
+
+
+class Allowances(msgspec.Struct, frozen=True):
+    """Fixed while the agent runs."""
+
+    volumes: Mapping[str, VolumeRoot] = msgspec.field(default_factory=dict)
+    seccomp: Mapping[str, Path] = msgspec.field(default_factory=dict)
+    capabilities: frozenset[str] = CAPABILITIES_DEFAULT
+    selinux_context: str | None = None
+    root_bytes: int = 0
+    """The size of a container's root if its job names none."""
+    disk: Path = Path("/")
+    """A folder on the disk that containers write to."""
+    own_by_settings: bool = False
+    """Whether users' own volumes are only offered where the cluster's settings give them room."""
+
+    def files(self, allocation: Allocation, secrets: Path | None) -> FileMounts:
+        """Return the container's mounts besides its root file system; NotAllowed."""
+        requested, owner = allocation.spec.files, allocation.owner
+        return FileMounts(
+            volumes=tuple(
+                VolumeMount(
+                    self._root(each.name, owner, not each.read_only),
+                    owner,
+                    each.folder,
+                    each.target,
+                    not each.read_only,
+                    each.target in requested.volume_files,
+                )
+                for each in requested.volumes
+            ),
+            tmpfs=requested.tmpfs,
+            scratch=requested.scratch,
+            secrets=secrets,
+            read_only_root=requested.read_only_root,
+            root_bytes=requested.root_bytes or self.root_bytes,
+            shm_bytes=requested.shm_bytes,
+        )
+
+    def check_free(self, wanted_bytes: int) -> None:
+        """Raise DiskFull unless this much is free where containers write, as far as can be told at their start."""
+        disk = os.statvfs(self.disk)
+        if (free := disk.f_bavail * disk.f_frsize) < wanted_bytes:
+            raise DiskFull(f"its disk has {format_size(free)} free, the job asks for {format_size(wanted_bytes)}")
+
+    def privileges(self, allocation: Allocation) -> Privileges:
+        """Return what the container's processes may do at most; NotAllowed."""
+        requested = allocation.spec.security
+        if requested.seccomp and requested.seccomp not in self.seccomp:
+            raise NotAllowed(f"this node has no system call filter {requested.seccomp} (security.seccomp_directory)")
+        wanted = capabilities(requested)
+        if beyond := sorted(set(wanted) - self.capabilities):
+            raise NotAllowed(f"this node allows no {', '.join(beyond)} (security.capabilities)")
+        return Privileges(wanted, self.seccomp.get(requested.seccomp), requested.masked_paths, self.selinux_context)
+
+    def labels(self, features: frozenset[Feature], *, room_for_own: bool = False) -> dict[str, str]:
+        """Return what to advertise, lists parted by commas; a label with nothing in it is left out."""
+        hidden = OWN if self.own_by_settings and not room_for_own else ""
+        roots = {name: root for name, root in self.volumes.items() if name != hidden and "volumes" in features}
+        able: dict[str, Iterator[str]] = {
+            "volumes": chain(roots, (SHARED_HOMES for root in roots.values() if root.shares_homes)),
+            "volumes-writable": (name for name, root in roots.items() if root.writable),
+            "files": _file_abilities(features),
+            "seccomp": (name for name in self.seccomp if "seccomp" in features),
+            "capabilities": (name for name in self.capabilities - CAPABILITIES_DEFAULT if "capabilities" in features),
+            "security": _security_abilities(features),
+            PROCESSES: iter(("stdin", "terminal", *features & {"groups", "sysctls", "systemd"})),
+        }
+        return {label: text for label, names in able.items() if (text := ",".join(sorted(names)))}
+
+    def _root(self, name: str, owner: str, writable: bool) -> VolumeRoot:
+        root = self.volumes.get(name)
+        if root is None or (root.owners is not None and owner not in root.owners):
+            raise NotAllowed(f"this node has no volume {name} for {owner}")
+        if writable and not root.writable:
+            raise NotAllowed(f"the volume {name} is read-only on this node; ask for it read-only")
+        return root
+
+
+def read_allowances(
+    files: FilesSettings, security: SecuritySettings, disk: Path = Path("/"), own: Path | None = None
+) -> Allowances:
+    """Return what the configuration allows and the host has; a root that can't be offered now is left out and logged.
+    Raises InvalidConfig for what an operator can't have meant. `own`: where users' own volumes lie."""
+    roots = read_roots(files.volumes)
+    unasked = OWN not in roots and not files.own_volumes_bytes  # `fofoca settings` may give them room at any time
+    if own is not None:
+        own.mkdir(mode=0o700, exist_ok=True)
+        roots = {OWN: VolumeRoot(OWN, own, writable=True, create=True, by_owner=True), **roots}
+    usable = {}
+    for name, root in roots.items():
+        if (obstacle := root.obstacle()) is None:
+            usable[name] = root
+        elif not (name == OWN and unasked):
+            log.warning("a volume is not offered", volume=name, why=obstacle)
+    if security.selinux_context is not None and not SELINUX.exists():
+        raise InvalidConfig(
+            "security.selinux_context", security.selinux_context, "expected none: SELinux is not active"
+        )
+    return Allowances(
+        usable,
+        _profiles(security.seccomp_directory),
+        CAPABILITIES_DEFAULT | frozenset(security.capabilities),
+        security.selinux_context,
+        files.root_bytes,
+        disk,
+        own_by_settings=unasked,
+    )
+
+
+def _profiles(directory: str | None) -> dict[str, Path]:
+    """Return the profiles of a directory by name: its files NAME.seccomp that nobody but root can change."""
+    if directory is None:
+        return {}
+    profiles = {}
+    try:
+        for path in sorted(Path(directory).glob("*.seccomp")):
+            status = path.stat()
+            if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) or status.st_size > PROFILE_BYTES_MAX:
+                raise InvalidConfig("security.seccomp_directory", str(path), "expected a file only root can change")
+            profiles[path.name.removesuffix(".seccomp")] = path
+        if not Path(directory).is_dir():
+            raise InvalidConfig("security.seccomp_directory", directory, "expected a directory")
+    except OSError as error:
+        raise InvalidConfig(
+            "security.seccomp_directory", directory, f"expected it readable: {error.strerror}"
+        ) from None
+    return profiles
+
+
+def _file_abilities(features: frozenset[Feature]) -> Iterator[str]:
+    yield "free-space"
+    if "tmpfs" in features:
+        yield "tmpfs"
+    if "volumes" in features:
+        yield "nested"
+        yield "volume-files"
+    if "secrets" in features:
+        yield "secrets"
+        yield "configs"
+    if "read_only_root" in features:
+        yield "read-only-root"
+    if "shm" in features:
+        yield "shm-size"
+    if "scratch" in features and scratch_obstacle() is None:
+        yield "scratch"
+    if "root_bytes" in features and scratch_obstacle() is None:
+        yield "root-size"
+
+
+def _security_abilities(features: frozenset[Feature]) -> Iterator[str]:
+    if "capabilities" in features:
+        yield "capabilities"
+    if "masked_paths" in features:
+        yield "masks"
+    if "user" in features:
+        yield "user"
+    if "selinux" in features and SELINUX.exists():
+        yield "selinux"
+    if "selinux" in features and APPARMOR.exists():
+        yield "apparmor"

@@ -1,0 +1,91 @@
+"""Gives containers the devices that their jobs asked for, and the variables that tell programs which.
+
+Owns the step from amounts to device files, libraries and variables, from before a container's start to its end. May not
+know: how a runtime carries anything out, which resource is placed where.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import trio
+
+from node.base.host.devices.cdi import Edits
+from node.base.host.devices.device_instances import GPU, Instance, InstancePool, Instances
+from node.containers.runtime.spec import ContainerSpec, Feature
+from scheduler.model.resources import Resources
+
+MAKERS = {
+    "nvidia": ("CUDA_VISIBLE_DEVICES",),
+    "amd": ("ROCR_VISIBLE_DEVICES",),
+    "intel": ("ZE_AFFINITY_MASK",),
+    "": ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK"),
+}
+"""By which programs know their GPUs, by a word in what names the device; "": of any other."""
+LIBRARY_PATH = "LD_LIBRARY_PATH"
+
+
+class DeviceGrants:
+    def __init__(self, pool: InstancePool, features: frozenset[Feature]) -> None:
+        self._pool = pool
+        self._parted = "devices" in features
+        """Whether containers only see their own devices. Otherwise they see all of the host's, and variables name their
+        own.
+        """
+        self._lock = trio.Lock()
+
+    async def add(self, spec: ContainerSpec, request: Resources, *, all_gpus: bool = False) -> ContainerSpec:
+        """Return the spec with its own devices, which nobody else has until they are given back. Raises HostError."""
+        wanted = dict(request.extra) | ({GPU: len(self._pool.instances.get(GPU, ()))} if all_gpus else {})
+        if not any(wanted.get(name) for name in self._pool.instances):
+            return spec
+        async with self._lock:
+            own = await trio.to_thread.run_sync(self._pool.take, spec.name, wanted)
+        edits = sum((each.edits for instances in own.values() for each in instances), Edits())
+        told = {**dict(spec.env), **dict(edits.env), **self._told(own, "SLURM_JOB_ID" in dict(spec.env))}
+        if not self._parted:
+            return replace(spec, env=tuple(told.items()))
+        files = edits.files
+        if spec.host_folders is not None and spec.host_folders.system:
+            files = tuple(each for each in files if each.target.startswith("/run/"))  # it has all others
+        elif folders := dict.fromkeys(str(Path(each.target).parent) for each in files if ".so" in each.target):
+            told[LIBRARY_PATH] = ":".join(filter(None, (told.get(LIBRARY_PATH), *folders)))
+        named = {each.path for each in spec.limits.devices}
+        devices = (each for each in edits.devices if each.path not in named)
+        limits = replace(spec.limits, devices=(*spec.limits.devices, *devices))
+        return replace(spec, limits=limits, env=tuple(told.items()), host_files=files)
+
+    def _told(self, own: Mapping[str, Sequence[Instance]], of_slurm: bool) -> dict[str, str]:
+        variables: dict[str, str] = {}
+        for name, instances in own.items():
+            places = ",".join(str(self._pool.place(name, each)) for each in instances)
+            variables[f"FOFOCA_{name.upper().translate(_NO_LETTERS)}"] = places
+            if name != GPU:
+                continue
+            makers = next((maker for maker in MAKERS if maker in instances[0].source), "")
+            seen = ",".join(map(str, range(len(instances)))) if self._parted else places
+            variables |= dict.fromkeys(MAKERS[makers], seen)
+            if of_slurm:
+                variables |= {"SLURM_JOB_GPUS": places, "SLURM_GPUS_ON_NODE": str(len(instances))}
+        return variables
+
+    async def update(self, instances: Instances) -> None:
+        """Use these devices for future containers. Running containers continue to hold theirs."""
+        async with self._lock:
+            # A resource that has vanished stays known, so that a task which needs it does not start without it.
+            self._pool.instances = {**dict.fromkeys(self._pool.instances, ()), **instances}
+
+    async def give_back(self, name: str) -> None:
+        if name in self._pool.holders():
+            async with self._lock:
+                await trio.to_thread.run_sync(self._pool.give_back, name)
+
+    async def keep_only(self, names: Iterable[str]) -> None:
+        """After a restart: devices of containers that are gone are given back."""
+        for name in set(self._pool.holders()) - set(names):
+            await self.give_back(name)
+
+
+_NO_LETTERS = {ord(each): "_" for each in "./-"}

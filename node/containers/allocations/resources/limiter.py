@@ -1,0 +1,160 @@
+"""Sets the limits of this node's containers, changes them while they run, and assigns exclusive cores.
+
+Owns which cores each container may run on: those that one owns are taken from all others before it starts, and given
+back when it is gone for good. Changes of one container are made one after the other. May not know: jobs, admission.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
+
+import msgspec
+import trio
+
+from node.base import logs
+from node.base.host.devices.cores import CorePool
+from node.containers.allocations.resources.limit_policy import LimitPolicy, NotOffered
+from node.containers.runtime.errors import ContainerError
+from node.containers.runtime.limits import FurtherLimits
+from node.containers.runtime.spec import ContainerSpec, Feature
+from scheduler.model.spec.limits import Limits, members
+
+log = logs.get("limits")
+
+
+class _Running(msgspec.Struct):
+    """A container as it is, and what its job asked for."""
+
+    spec: ContainerSpec
+    requested: Limits
+
+
+class Limiter:
+    """One node's. `update` is the runtime's; `pool` None: the host has no cpuset controller. `swaps`: as much of a
+    container may be swapped out as it may have, for the node promises memory that swap is to catch."""
+
+    def __init__(
+        self,
+        policy: LimitPolicy,
+        pool: CorePool | None,
+        features: frozenset[Feature],
+        update: Callable[[ContainerSpec], Awaitable[None]],
+        *,
+        swaps: bool = False,
+    ) -> None:
+        self._policy = policy
+        self._pool = pool
+        self._features = features
+        self._update = update
+        self._swaps = swaps
+        self._running: dict[str, _Running] = {}
+        self._lock = trio.Lock()
+
+    async def add(self, spec: ContainerSpec, requested: Limits) -> ContainerSpec:
+        """Return the spec with its job's limits; cores that it owns are its own from now on. Raises NodeError,
+        HostError."""
+        if self._pool is None and not requested.exclusive_cores:
+            limits = self._limits(spec, requested)
+            return spec if limits == spec.limits else replace(spec, limits=limits)
+        async with self._lock:
+            limits = self._limits(spec, requested)
+            if requested.exclusive_cores:
+                limits = await self._own(spec.name, requested.exclusive_cores, limits)
+            else:
+                limits = self._shared(limits, requested)
+            return spec if limits == spec.limits else replace(spec, limits=limits)
+
+    async def started(self, spec: ContainerSpec, requested: Limits) -> None:
+        """It runs (or was found running): whatever changes among the cores concerns it too."""
+        if self._pool is None:
+            self._running[spec.name] = _Running(spec, requested)
+            return
+        async with self._lock:
+            self._running[spec.name] = _Running(spec, requested)
+            await self._spread((spec.name,))
+
+    async def ended(self, name: str) -> None:
+        """Nothing of it runs any more: its cores are everybody's again. Idempotent."""
+        self._running.pop(name, None)
+        if self._pool is not None and name in self._pool.holders():
+            async with self._lock:
+                await trio.to_thread.run_sync(self._pool.give_back, name)
+                await self._spread(tuple(self._running))
+
+    async def keep_only(self, names: Iterable[str]) -> None:
+        """After a restart: cores of containers that are gone are given back."""
+        held = set() if self._pool is None else set(self._pool.holders())
+        for name in held - set(names):
+            await self.ended(name)
+
+    async def change(self, spec: ContainerSpec, requested: Limits) -> None:
+        """Give a running container the limits of this spec and of what its job asks for now. Raises NodeError,
+        ContainerError, with nothing changed."""
+        async with self._lock:
+            running = self._running.get(spec.name)
+            if running is None:
+                raise NotOffered("it does not run (any more)")
+            limits = self._limits(spec, requested)
+            if requested.exclusive_cores:
+                kept = running.spec.limits.groups
+                groups = replace(limits.groups, cores=kept.cores, memory_nodes=kept.memory_nodes)
+                limits = replace(limits, groups=groups)
+            else:
+                limits = self._shared(limits, requested)
+            await self._apply(running, replace(spec, limits=limits))
+            running.requested = requested
+
+    def spec(self, name: str) -> ContainerSpec | None:
+        running = self._running.get(name)
+        return None if running is None else running.spec
+
+    # --- inside; with the lock held
+
+    def _limits(self, spec: ContainerSpec, requested: Limits) -> FurtherLimits:
+        limits = self._policy.limits(requested, self._features)
+        if not self._swaps:
+            return limits
+        swap_bytes = max(requested.swap_bytes, spec.memory_bytes)
+        return replace(limits, groups=replace(limits.groups, swap_bytes=swap_bytes))
+
+    async def _own(self, name: str, count: int, limits: FurtherLimits) -> FurtherLimits:
+        if self._pool is None:
+            raise NotOffered("this node has no cpuset controller")
+        wished = {core for each in self._running.values() for core in members(each.requested.cores)}
+        pinned = await trio.to_thread.run_sync(self._pool.take, name, count, wished)
+        await self._spread(tuple(self._running))
+        nodes = limits.groups.memory_nodes or pinned.memory_nodes
+        return replace(limits, groups=replace(limits.groups, cores=pinned.cores, memory_nodes=nodes))
+
+    def _shared(self, limits: FurtherLimits, requested: Limits) -> FurtherLimits:
+        """Leave out the cores that other containers own. Raises NotOffered if none is left."""
+        shared = self._pool.shared() if self._pool is not None else ()
+        wished = members(requested.cores)
+        if not shared and wished == limits.groups.cores:
+            return limits
+        if not shared:
+            return replace(limits, groups=replace(limits.groups, cores=wished))
+        cores = tuple(core for core in wished if core in shared) if wished else shared
+        if not cores:
+            raise NotOffered(f"cores {requested.cores} are owned by other tasks")
+        return replace(limits, groups=replace(limits.groups, cores=cores))
+
+    async def _spread(self, names: tuple[str, ...]) -> None:
+        """Spread the containers without cores of their own over the cores that none owns."""
+        for name in names:
+            running = self._running.get(name)
+            if running is None or running.requested.exclusive_cores or self._pool is None:
+                continue
+            limits = self._shared(running.spec.limits, running.requested)
+            if limits == running.spec.limits:
+                continue
+            try:
+                await self._apply(running, replace(running.spec, limits=limits))
+            except ContainerError as error:  # it has just ended, mostly
+                log.warning("a container stays on its cores", container=name, why=str(error))
+
+    async def _apply(self, running: _Running, spec: ContainerSpec) -> None:
+        if spec != running.spec:
+            await self._update(spec)
+            running.spec = spec

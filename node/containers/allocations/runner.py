@@ -1,0 +1,514 @@
+"""Runs allocations: from an allocation to a container, and back to a result.
+
+Carries out StartContainer, StopContainer and RemoveContainer, and posts ContainerStarted and ContainerEnded. Owns what
+lies around the runtime: the image, the owner's user ids, the address, the kept output. Decides nothing: which
+allocations there are is the scheduling machine's business, how a container is made is the runtime's.
+
+Each container has one task of its own from its start to its end, and one for its removal. Nothing that goes wrong with
+one of them, our bugs included, may reach the others: a job that trips one node must not trip all, one after the other.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field, replace
+
+import msgspec
+import trio
+
+from node.base import logs
+from node.base.errors import NodeError
+from node.containers.allocations.container_spec import (
+    NoCommand,
+    allocation_of,
+    container_spec,
+    labels_of,
+    result,
+    usual_limits,
+)
+from node.containers.allocations.faults import EXPECTED, is_nodes_fault
+from node.containers.allocations.freezer import Freezer
+from node.containers.allocations.monitoring.conditions import Conditions
+from node.containers.allocations.monitoring.health import LOOPBACK, HealthChecker
+from node.containers.allocations.ranges.range_runner import RangeRunner
+from node.containers.allocations.services import RunnerServices
+from node.containers.allocations.slurm_variables import has_all_gpus
+from node.containers.allocations.task_logs.last_lines import last_lines
+from node.containers.allocations.task_logs.log_reading import LogReader
+from node.containers.images.errors import ImageOutOfReach
+from node.containers.images.reference import split_stack
+from node.containers.images.stack import ImageStack
+from node.containers.network import repair
+from node.containers.runtime.errors import ContainerError, UnknownContainerError
+from node.containers.runtime.protocol import Exit, Recovered
+from node.containers.runtime.spec import ContainerSpec, reduced
+from scheduler.executor.task_health import check_of, takes_images_check
+from scheduler.model.condition import HealthState
+from scheduler.model.events import ContainerEnded, ContainerEvent, ContainerStarted, ContainerUpdated
+from scheduler.model.job import JobSpec
+from scheduler.model.spec.health import Health
+from scheduler.model.spec.user import HOST_IMAGE
+from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Result
+
+log = logs.get("allocations")
+
+STARTS_AT_ONCE_MAX = 8
+REMOVE_RETRY_S = 30.0
+PAUSED_S = 1.0
+FETCH_TELL_S = 1.0
+NOT_FOUND = 127
+"""A shell's exit code for a command that does not exist. It counts as the job's result, so no other node tries it."""
+
+HOST_RESTARTED = "the host was restarted"
+
+
+@dataclass(slots=True)
+class _Live:
+    """A container between StartContainer, or what was said before it, and its end.
+
+    `ordered`: the ledger knows it; before then its command does not run, and nobody hears of it.
+    """
+
+    allocation: Allocation
+    ordered: trio.Event = field(default_factory=trio.Event)
+    fetching: trio.CancelScope = field(default_factory=trio.CancelScope)
+    watching: trio.CancelScope = field(default_factory=trio.CancelScope)
+    started: bool = False
+    stop_grace_s: float | None = None
+    lease_until_s: float | None = None
+
+
+class AllocationRunner:
+    def __init__(self, services: RunnerServices, post: Callable[[ContainerEvent], None], nursery: trio.Nursery) -> None:
+        self._services = services
+        self._nursery = nursery
+        self._starting = trio.CapacityLimiter(STARTS_AT_ONCE_MAX)
+        self._post = post
+        self._live: dict[AllocationId, _Live] = {}
+        self._over: set[AllocationId] = set()
+        """Those that have ended, until they are removed: what was decided before that was heard starts none again."""
+        self._containers: Sequence[Recovered] | None = None
+        self._recovered: dict[AllocationId, Recovered] = {}
+        self._images: dict[str, tuple[str, ...]] = {}
+        self._removing: set[str] = set()
+        self.logs = LogReader(services.runtime, services.output, self._running)
+        self.conditions = Conditions(post, self._live.__contains__)
+        self._health = HealthChecker(services.runtime, self.conditions)
+        self.freezer = Freezer(services.runtime, post, self._live.__contains__, self.conditions.set_frozen, nursery)
+        self.ranges = RangeRunner(services, self._spec, self._adopt, post, nursery)
+
+    def _adopt(self, spec: ContainerSpec) -> None:
+        """A task has left its range; `start` follows, and finds it running."""
+        self._recovered[AllocationId.parse(spec.name)] = self._services.runtime.adopt(spec.name)
+
+    async def find(self) -> Sequence[Allocation]:
+        """After a restart, first of all: return the allocations whose containers run, or ran and are still here.
+
+        The ledger should know them all; where it was lost, they know themselves.
+        """
+        self._containers = await self._services.runtime.recover()
+        made_for = (allocation_of(container.spec) for container in self._containers if _was_seen_running(container))
+        return [allocation for allocation in made_for if allocation is not None]
+
+    async def recover(self, held: Iterable[Allocation], *, restarted: bool = False) -> None:
+        """After a restart: bring every allocation the machine holds and every container found into agreement.
+
+        A held allocation goes on where it was (or is set up now, if it never was); a container that nothing holds is
+        removed. `restarted`: the host was, too. Then nothing goes on, and what left no trace of having run may have
+        run all the same, so it has ended.
+        """
+        wanted = {str(allocation.id): allocation for allocation in held}
+        if self._containers is None:
+            await self.find()
+        for container in self._containers or ():
+            if container.name in wanted:
+                self._recovered[wanted[container.name].id] = container
+            else:
+                log.info("removing a container that belongs to no allocation", container=container.name)
+                self._remove_soon(container.name)
+        if self._services.network is not None:
+            self._services.network.recover(wanted.keys() | self._removing)
+        self._services.grants.keep_only(wanted)
+        await self._services.limiter.keep_only(wanted.keys() | self._removing)
+        await self._services.devices.keep_only(wanted.keys() | self._removing)
+        for allocation in wanted.values():
+            if restarted and not _was_seen_running(self._recovered.get(allocation.id)):
+                self._lose(allocation)
+            # One that may run under a lease only, and does not run, is started when there is a lease again.
+            elif allocation.id in self._recovered or not allocation.single:
+                self.start(allocation)
+
+    def _lose(self, allocation: Allocation) -> None:
+        self._recovered.pop(allocation.id, None)
+        self._use(allocation)
+        self._services.grants.forget(str(allocation.id))
+        self._tell_end(allocation.id, Result(error=HOST_RESTARTED))
+
+    def _tell_end(self, id: AllocationId, how: Result) -> None:
+        self._over.add(id)
+        self._post(ContainerEnded(id, how))
+
+    def expect(self, allocation: Allocation) -> None:
+        """Set up the container in the background, all but its command: `start` follows, or the end of this agent, and
+        the next one removes it. Not where others that may start wait for the container that it would take."""
+        if not allocation.spec.shares_containers:
+            self._begin(allocation)
+
+    def start(self, allocation: Allocation, lease_until_s: float | None = None) -> None:
+        """Set up and start the container in the background. A second call for the same id renews its lease at most."""
+        live = self._begin(allocation)
+        if live is None:
+            log.info("not started again, for it has ended", allocation=str(allocation.id))
+            return
+        if lease_until_s is not None:
+            self.renew(allocation.id, lease_until_s)
+        if not live.ordered.is_set():
+            self._services.output.forget(str(allocation.id))
+            live.ordered.set()
+
+    def _begin(self, allocation: Allocation) -> _Live | None:
+        live = self._live.get(allocation.id)
+        if live is None and allocation.id not in self._over:
+            live = self._live[allocation.id] = _Live(allocation)
+            self._nursery.start_soon(self._run, live)
+        return live
+
+    def renew(self, id: AllocationId, until_s: float) -> None:
+        """Let the container run until this moment on trio's clock; its supervisor stops it then, unless renewed."""
+        live = self._live.get(id)
+        if live is not None:
+            live.lease_until_s = until_s
+            if live.started:
+                self._nursery.start_soon(self._renew, live)
+
+    async def _renew(self, live: _Live) -> None:
+        try:
+            await self._lease(live)
+        except (UnknownContainerError, OSError) as error:
+            log.warning("a lease can't be renewed", allocation=str(live.allocation.id), why=str(error))
+
+    async def _lease(self, live: _Live) -> None:
+        """Tell the supervisor; if this process was paused meanwhile, tell it again with what is left. Raises OSError:
+        what has no lease yet must not start."""
+        told_s = -math.inf
+        while live.lease_until_s is not None and trio.current_time() - told_s > PAUSED_S:
+            told_s = trio.current_time()
+            await self._services.runtime.set_lease(str(live.allocation.id), max(0.0, live.lease_until_s - told_s))
+
+    def stop(self, id: AllocationId, grace_s: float, why: str) -> None:
+        """End the container; ContainerEnded follows, at once when there is none."""
+        live = self._live.get(id)
+        log.info("stopping", allocation=str(id), why=why)
+        if live is None:
+            self._tell_end(id, Result(error="no container of this allocation is on the node"))
+            return
+        live.stop_grace_s = grace_s
+        live.fetching.cancel()
+        live.watching.cancel()
+        if live.started:
+            self._nursery.start_soon(self._stop, str(id), grace_s)
+
+    def remove(self, id: AllocationId) -> None:
+        """Remove what is left of an ended container, in the background; its output is kept."""
+        self._over.discard(id)
+        self._remove_soon(str(id))
+
+    def _running(self, id: AllocationId) -> JobSpec | None:
+        live = self._live.get(id)
+        return live.allocation.spec if live is not None else None
+
+    async def _run(self, live: _Live) -> None:
+        id = live.allocation.id
+        try:
+            ended = result(await self._live_through(live), live.allocation.spec)
+        except NoCommand as error:
+            ended = Result(exit_code=NOT_FOUND, error=str(error))
+        except EXPECTED as error:
+            ended = Result(error=str(getattr(error, "reason", error)), unfit=is_nodes_fault(error))
+        except Exception as bug:
+            log.exception("a container was lost to an error of this agent", allocation=str(id))
+            ended = Result(error=f"an error of this node's agent ({type(bug).__name__}); its log has more")
+        await live.ordered.wait()
+        if not ended.success and live.stop_grace_s is None:
+            ended = msgspec.structs.replace(ended, last_lines=self._last_lines(str(id)))
+        live.watching.cancel()
+        self._over.add(id)
+        del self._live[id]
+        self.logs.forget(id)
+        self.conditions.forget(id)
+        self._services.grants.forget(str(id))
+        if self._services.network is not None:
+            self._services.network.ended(str(id))
+        await self._services.limiter.ended(str(id))
+        await self._services.devices.give_back(str(id))
+        if ended.error:
+            log.warning("not run", allocation=str(id), why=ended.error)
+        self._post(ContainerEnded(id, ended))
+
+    def _last_lines(self, name: str) -> str:
+        try:
+            return last_lines(self._services.runtime.read_log, name)
+        except (UnknownContainerError, OSError):  # it was never set up, or its disk is gone
+            return ""
+
+    async def _live_through(self, live: _Live) -> Exit:
+        recovered = self._recovered.pop(live.allocation.id, None)
+        if recovered is not None and recovered.exit is not None and recovered.exit.started_unix_s is None:
+            await self._services.runtime.remove(recovered.name)  # the former agent ended in the middle of its set-up
+            recovered = None
+        if recovered is None:
+            await self._set_up(live)
+        else:
+            self._use(live.allocation)
+            await self._take_over(live.allocation, recovered)
+        if recovered is not None and recovered.exit is not None:
+            return recovered.exit
+        return await self._watch(live, recovered)
+
+    async def _take_over(self, allocation: Allocation, container: Recovered) -> None:
+        """A former agent may have ended in the middle of a change, so the limits of the allocation are set again."""
+        if not container.running or container.spec is None:
+            return
+        await self._services.limiter.started(container.spec, allocation.spec.limits)
+        if why := await self._change(allocation):
+            log.warning("a container keeps other limits than its job has", container=container.name, why=why)
+
+    def change(self, allocation: Allocation, revision: int) -> None:
+        """Give a running container its changed job's limits, in the background; ContainerUpdated tells how it went."""
+        self._nursery.start_soon(self._change_and_tell, allocation, revision)
+
+    async def _change_and_tell(self, allocation: Allocation, revision: int) -> None:
+        why = await self._change(allocation)
+        if not why:
+            self._check_anew(allocation)
+        self._post(ContainerUpdated(allocation.id, revision, why))
+
+    def _check_anew(self, allocation: Allocation) -> None:
+        live = self._live.get(allocation.id)
+        if live is None or live.allocation.spec.life.health == allocation.spec.life.health:
+            return
+        live.watching.cancel()
+        live.allocation, live.watching = allocation, trio.CancelScope()
+        self.conditions.set(allocation.id, health=HealthState.NONE, why="", of_image=False)
+        self._begin_checks(live)
+
+    async def _change(self, allocation: Allocation) -> str:
+        """Return what is wrong, if anything; then the former limits hold."""
+        services, now = self._services, self._services.limiter.spec(str(allocation.id))
+        if now is None:
+            return "it does not run (any more)"
+        usual = usual_limits(allocation.spec, services.settings, services.offered)
+        try:
+            spec = replace(now, labels=labels_of(allocation), time_limit_s=allocation.spec.time_limit_s, **usual)
+            await services.limiter.change(reduced(spec, services.runtime.features), allocation.spec.limits)
+        except EXPECTED as error:
+            return str(getattr(error, "reason", error))
+        except Exception as bug:
+            log.exception("limits could not be changed", allocation=str(allocation.id))
+            return f"an error of this node's agent ({type(bug).__name__}); its log has more"
+        return ""
+
+    async def _watch(self, live: _Live, container: Recovered | None) -> Exit:
+        id, started_unix_s = live.allocation.id, (container and container.started_unix_s) or time.time()
+        live.started = True
+        await self._renew(live)
+        network = self._services.network
+        reach = network.endpoint_of(str(id)) if network is not None else NO_ENDPOINT
+        where = msgspec.structs.replace(reach, host=self._services.address)
+        self._begin_checks(live, new=container is None)
+        self._post(ContainerStarted(id, started_unix_s, where))
+        if live.stop_grace_s is not None:
+            await self._stop(str(id), live.stop_grace_s)
+        if container is not None:
+            self.conditions.set(id, frozen=self._services.runtime.is_frozen(str(id)))
+        return await self._services.runtime.wait(str(id))
+
+    def _begin_checks(self, live: _Live, *, new: bool = False) -> None:
+        """That its image has a check is told at once: nobody else knows, and would take the task for well."""
+        id, spec = live.allocation.id, live.allocation.spec
+        images = self._images.get(str(id)) if takes_images_check(spec) else None
+        of_image = self._services.images.stack(images).config.health if images else None
+        if of_image is not None:
+            self.conditions.set(id, health=HealthState.STARTING, of_image=True)
+        if (asked := check_of(spec, of_image)) is not None:
+            self._nursery.start_soon(self._watch_health, live, asked)
+        elif new and spec.service is not None:
+            self.conditions.set(id, health=HealthState.STARTING)
+            self._nursery.start_soon(self._watch_health, live, None)
+
+    async def _watch_health(self, live: _Live, asked: Health | None) -> None:
+        """While it runs. One that is not checked any more by an error of ours is left as it is."""
+        id, network = live.allocation.id, self._services.network
+        if live.stop_grace_s is not None:
+            return
+        addresses = network.endpoint_of(str(id)).addresses if network is not None else (LOOPBACK,)
+        try:
+            with live.watching:
+                if asked is None:
+                    await self._health.watch_start(id)
+                else:
+                    await self._health.watch(id, asked, addresses[0] if addresses else LOOPBACK)
+        except Exception as bug:
+            log.exception("the health of a container is not checked any more", allocation=str(id), why=str(bug))
+
+    async def _stop(self, name: str, grace_s: float) -> None:
+        try:
+            await self._services.runtime.stop(name, grace_s)
+        except UnknownContainerError:
+            log.debug("gone before it was stopped", container=name)
+        except Exception as error:  # Its home asks again until it has ended.
+            log.exception("can't be stopped", container=name, why=str(error))
+
+    async def _set_up(self, live: _Live) -> None:
+        services = self._services
+        image = await self._image(live)
+        async with self._starting:
+            if live.stop_grace_s is not None:
+                raise NodeError("stopped before it was started")
+            spec = await self._spec(live.allocation, image)
+            owner_mark = await services.ranges.base(live.allocation.owner)
+            job = live.allocation.spec
+            spec = await services.devices.add(spec, job.request, all_gpus=has_all_gpus(job))
+            await services.runtime.reserve(spec)
+            began_s = time.monotonic()
+            if services.network is not None and (own := services.network.attach(live.allocation, owner_mark)):
+                spec = replace(spec, network=own)
+            try:
+                await self._start(live, spec)
+            except ContainerError:
+                if services.network is not None and spec.network is not None:
+                    repair.check(services.network, began_s)
+                raise
+            await services.limiter.started(spec, live.allocation.spec.limits)
+        if job.files.volumes:
+            await services.grants.volumes_mounted(live.allocation.owner, job)
+
+    async def _spec(self, allocation: Allocation, image: ImageStack | None) -> ContainerSpec:
+        """Return an allocation's container, without devices and network."""
+        services = self._services
+        spec = container_spec(
+            allocation,
+            services.settings,
+            node=services.node,
+            offered=services.offered,
+            image=image,
+            user_base=await self._user_base(allocation),
+            cluster=services.cluster,
+        )
+        spec = await services.host.add(spec, allocation)
+        spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
+        return reduced(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
+
+    async def _user_base(self, allocation: Allocation) -> int:
+        """Return the container's first id, which is its owner's.
+
+        It is another for one with the host's own files. These are shown to it as its root's, so nothing that a user
+        chooses may ever run as that root, as it does in other containers of the same owner.
+        """
+        ranges, spec = self._services.ranges, allocation.spec
+        if spec.user is not None:
+            await ranges.keep_free((spec.user.uid, spec.user.gid, *spec.user.groups))
+        own = await ranges.base(allocation.owner)
+        return await ranges.base(f"{allocation.owner}+host") if spec.image == HOST_IMAGE else own
+
+    async def _start(self, live: _Live, spec: ContainerSpec) -> None:
+        runtime, timeout_s = self._services.runtime, self._services.settings.start_timeout_s
+        with trio.move_on_after(timeout_s) as limit:
+            await runtime.prepare(spec)
+            if not live.ordered.is_set():
+                limit.deadline = math.inf  # the ledger is slow, not the container
+                await live.ordered.wait()
+                limit.deadline = trio.current_time() + timeout_s
+            if live.stop_grace_s is not None:
+                raise NodeError("stopped before it was started")
+            if live.allocation.spec.attached:
+                self.logs.await_owner(live.allocation.id)
+            await self._lease(live)
+            await runtime.start(spec)
+            return
+        await runtime.remove(spec.name)  # or it might still start when the scheduler has given it up
+        raise NodeError(f"its set-up took longer than {timeout_s:g} s (runtime.start_timeout_s)")
+
+    async def _image(self, live: _Live) -> ImageStack | None:
+        """Return the job's images, fetched if need be and held; None if the wait for them was cut short."""
+        digests = live.allocation.spec.image_digest
+        if not digests or "rootfs" not in self._services.runtime.features:
+            return None
+        images, wanted = self._services.images, split_stack(digests)
+        with live.fetching, nullcontext() if images.has(wanted) else self._telling_of_fetches(live.allocation):
+            try:
+                held = await images.acquire(wanted, str(live.allocation.id))
+            except ImageOutOfReach as error:
+                names = dict(zip(wanted, live.allocation.spec.image.split(";"), strict=False))
+                raise ImageOutOfReach(names.get(error.image) or error.image) from None
+            self._images[str(live.allocation.id)] = held
+            return images.stack(held)
+        return None
+
+    @contextmanager
+    def _telling_of_fetches(self, allocation: Allocation) -> Iterator[None]:
+        """Meanwhile let the task's condition say what is being fetched, and how far that is."""
+        telling = trio.CancelScope()
+        self._nursery.start_soon(self._tell_of_fetches, allocation, telling)
+        try:
+            yield
+        finally:
+            telling.cancel()
+            self.conditions.set(allocation.id, doing="")
+
+    async def _tell_of_fetches(self, allocation: Allocation, telling: trio.CancelScope) -> None:
+        spec, images = allocation.spec, self._services.images
+        named = list(zip(spec.image_digest.split(";"), spec.image.split(";"), strict=False))
+        with telling:
+            while True:
+                await trio.sleep(FETCH_TELL_S)
+                with suppress(OSError):  # what is looked at may be moved to its place meanwhile
+                    coming = (images.fetch_progress(digest, name or digest) for digest, name in named)
+                    self.conditions.set(allocation.id, doing=next(filter(None, coming), ""))
+
+    def _use(self, allocation: Allocation) -> None:
+        """Keep the images of a container that was found from being removed until it is."""
+        if digests := allocation.spec.image_digest:
+            self._images[str(allocation.id)] = self._services.images.hold(split_stack(digests), str(allocation.id))
+
+    def _remove_soon(self, name: str) -> None:
+        if name not in self._removing:
+            self._removing.add(name)
+            self._nursery.start_soon(self._remove, name)
+
+    async def _remove(self, name: str) -> None:
+        """Remove a container for good, however often it takes; only then its address and image are free."""
+        await self._keep_output(name)
+        removed = await self._removed(name)
+        while not removed:
+            await trio.sleep(REMOVE_RETRY_S)
+            removed = await self._removed(name)
+        self._removing.discard(name)
+        if self._services.network is not None:
+            self._services.network.detach(name)
+        await self._services.limiter.ended(name)
+        await self._services.devices.give_back(name)
+        for digest in self._images.pop(name, ()):
+            self._services.images.store.release(digest, name)
+
+    async def _removed(self, name: str) -> bool:
+        try:
+            await self._services.runtime.remove(name)
+        except Exception as error:
+            log.exception("can't be removed, and is tried again", container=name, why=str(error))
+            return False
+        return True
+
+    async def _keep_output(self, name: str) -> None:
+        try:
+            if self._services.output.is_any(self._services.runtime, name):
+                await trio.to_thread.run_sync(self._services.output.adopt, self._services.runtime, name)
+        except Exception as error:  # A full disk, mostly: the more reason to remove the container.
+            log.exception("a container's output is lost", container=name, why=str(error))
+
+
+def _was_seen_running(container: Recovered | None) -> bool:
+    return container is not None and (container.exit is None or container.exit.started_unix_s is not None)

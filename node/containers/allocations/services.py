@@ -1,0 +1,36 @@
+"""The parts of a node that its containers are made from."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from node.base.config.sections import RuntimeSection as RuntimeSettings
+from node.base.host.user_ranges import UserRanges
+from node.containers.allocations.container_spec import Offered
+from node.containers.allocations.resources.device_grants import DeviceGrants
+from node.containers.allocations.resources.grants import Grants
+from node.containers.allocations.resources.host_grants import HostGrants
+from node.containers.allocations.resources.limiter import Limiter
+from node.containers.allocations.task_logs.output import OutputStore
+from node.containers.images.exchange import ImageExchange
+from node.containers.network.container_network import ContainerNetwork
+from node.containers.runtime.runtime import Runtime
+
+
+@dataclass(frozen=True, slots=True)
+class RunnerServices:
+    node: str
+    runtime: Runtime
+    images: ImageExchange
+    ranges: UserRanges
+    network: ContainerNetwork | None
+    output: OutputStore
+    grants: Grants
+    limiter: Limiter
+    devices: DeviceGrants
+    settings: RuntimeSettings
+    offered: Offered
+    host: HostGrants
+    cluster: str = ""
+    address: str = ""
+    """Where other nodes reach its containers; empty where these have addresses of their own for that."""

@@ -1,0 +1,171 @@
+"""The variables that Slurm sets for batch jobs, for scripts and tools that read them.
+
+After sbatch(1), "output environment variables". What depends on how a job was asked for comes with it
+(node/slurm/request.py). To scripts that come without, from clients of earlier releases, it is told as well as can be
+seen: their cores are shared among the tasks that they may start.
+"""
+
+from __future__ import annotations
+
+from node.base.notation import job_components
+from node.base.notation.host_lists import hosts_in_order, repeated
+from node.base.notation.task_ranges import id_of_element
+from scheduler.model.job import JobSpec
+from scheduler.model.spec.queueing import ALL_NODES
+from scheduler.model.task import Allocation
+
+GPU = "gpu"
+SUBMIT_DIR = "SLURM_SUBMIT_DIR"
+NODE_PLACE = "FOFOCA_NODE_PLACE"
+"""The node's place in SLURM_JOB_NODELIST, for `srun` (node/containers/runtime/srun.c)."""
+
+
+def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int = 0) -> dict[str, str]:
+    """Return them for one task; none for a job without a script. `cores`: all that the node has."""
+    spec, script = allocation.spec, allocation.spec.script
+    if script is None:
+        return {}
+    nodes = _nodes(allocation, node)
+    members_here = spec.gang.tasks_per_node if spec.gang is not None else 1
+    cpus = max(1, spec.request.cpu_milli // 1000) * members_here
+    asked = {name: value for name, value in spec.env if name.startswith("SLURM_")}
+    if spec.queueing.exclusive and whole_node(spec) != "memory":
+        cpus = max(cpus, cores)
+    is_told = SUBMIT_DIR in asked
+    per_node = _per_node(script.tasks, len(nodes))
+    if is_told and "SLURM_NTASKS" not in asked:
+        per_node = [max(1, cpus // _number_in(asked.get("SLURM_CPUS_PER_TASK", "")))] * len(nodes)
+    rank = allocation.id.index if spec.gang is not None else 0
+    place = nodes.index(node)
+    number = _number(allocation)
+    values = {
+        "JOB_ID": number,
+        "JOBID": number,
+        "JOB_NAME": script.title or spec.name,
+        "JOB_NODELIST": hosts_in_order(nodes),
+        "NODELIST": hosts_in_order(nodes),
+        "JOB_NUM_NODES": len(nodes),
+        "NNODES": len(nodes),
+        "PROCID": rank,
+        "LOCALID": rank % members_here,
+        "NODEID": place,
+        "GTIDS": rank,
+        "TASK_PID": 2,
+        "CPUS_ON_NODE": cpus,
+        "JOB_CPUS_PER_NODE": repeated([cpus] * len(nodes)),
+        "GPUS_ON_NODE": spec.request.get(GPU) or None,  # also of nodes that count theirs, and name no devices
+        "TASKS_PER_NODE": repeated(per_node),
+        "SUBMIT_HOST": allocation.home,
+        "JOB_PARTITION": spec.queueing.partition or ALL_NODES,
+        "JOB_ACCOUNT": spec.queueing.account or allocation.owner,
+        "JOB_USER": spec.user.name if spec.user is not None else allocation.owner,
+        "CLUSTER_NAME": cluster,
+        "NODE_ALIASES": "(null)",
+        "OPEN_MODE": "a" if script.append else None,
+        "JOB_QOS": "normal",
+        "PRIO_PROCESS": 0,
+        "TOPOLOGY_ADDR": node,
+        "TOPOLOGY_ADDR_PATTERN": "node",
+        **({} if is_told else _of_untold(allocation, members_here, len(nodes))),
+        "RESTART_COUNT": allocation.id.attempt - 1 or None,
+        **_of_user(allocation),
+        **_of_array(allocation),
+    }
+    variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
+    if components := dict(spec.env).get(job_components.VARIABLE):
+        variables |= job_components.variables(components, nodes, str(number))
+    return {**variables, "SLURMD_NODENAME": node, "HOSTNAME": node, "ENVIRONMENT": "BATCH", NODE_PLACE: str(place)}
+
+
+def whole_node(spec: JobSpec) -> str:
+    """Return what of its nodes an exclusive job has for itself, by what its script is told of what it asked for."""
+    told = {name for name, _ in spec.env}
+    if "SLURM_CPUS_ON_NODE" in told:
+        return "memory"
+    if "SLURM_MEM_PER_CPU" in told:
+        return "cores"
+    return "cores-only" if "SLURM_MEM_PER_NODE" in told else "all"
+
+
+def has_all_gpus(spec: JobSpec) -> bool:
+    """Whether it is a script that asked for whole nodes, which in Slurm come with their GPUs."""
+    return spec.is_batch_script and spec.queueing.exclusive and whole_node(spec) != "memory"
+
+
+def _of_untold(allocation: Allocation, members_here: int, nodes: int) -> dict[str, object]:
+    """Return what a script whose client told nothing was probably asked for with."""
+    spec, script = allocation.spec, allocation.spec.script
+    assert script is not None
+    return {
+        "NTASKS": script.tasks,
+        "NPROCS": script.tasks,
+        "CPUS_PER_TASK": max(1, max(1, spec.request.cpu_milli // 1000) * members_here * nodes // script.tasks),
+        "MEM_PER_NODE": (spec.request.memory_bytes * members_here) >> 20,
+        "SUBMIT_DIR": script.directory or "/",
+        "GPUS": spec.request.get(GPU) or None,
+    }
+
+
+def _number_in(text: str) -> int:
+    return int(text) if text.isdecimal() and int(text) else 1
+
+
+def file_values(allocation: Allocation, node: str) -> dict[str, str]:
+    """Return what the placeholders of file names mean for a task (script.PLACEHOLDERS)."""
+    job, index = str(allocation.id.job), str(allocation.id.index)
+    in_array = allocation.spec.array is not None
+    rank = index if allocation.spec.gang is not None else "0"
+    nodes = _nodes(allocation, node)
+    title = allocation.spec.script.title if allocation.spec.script is not None else ""
+    one = str(_number(allocation))
+    return {
+        "A": job,
+        "a": index if in_array else "4294967294",  # what Slurm writes where there is no array
+        "J": one,
+        "j": one,
+        "N": node,
+        "n": str(nodes.index(node) if node in nodes else 0),
+        "s": "batch",
+        "t": rank,
+        "u": allocation.spec.user.name if allocation.spec.user is not None else allocation.owner,
+        "x": title if title and "/" not in title else allocation.spec.name,
+    }
+
+
+def default_output(allocation: Allocation) -> str:
+    """Return the pattern of the file that a script's output goes to."""
+    return "slurm-%A_%a.out" if allocation.spec.array is not None else "slurm-%j.out"
+
+
+def _number(allocation: Allocation) -> int:
+    """Return the job's id, or that of the array's element: no two of them have the same."""
+    job, array = allocation.id.job, allocation.spec.array
+    return id_of_element(job, allocation.id.index, array) if array is not None else job
+
+
+def _nodes(allocation: Allocation, node: str) -> list[str]:
+    return list(dict.fromkeys(allocation.gang_nodes)) or [node]
+
+
+def _of_user(allocation: Allocation) -> dict[str, int]:
+    user = allocation.spec.user
+    return {"JOB_UID": user.uid, "JOB_GID": user.gid} if user is not None else {}
+
+
+def _of_array(allocation: Allocation) -> dict[str, int]:
+    array = allocation.spec.array
+    if array is None:
+        return {}
+    return {
+        "ARRAY_JOB_ID": allocation.id.job,
+        "ARRAY_TASK_ID": allocation.id.index,
+        "ARRAY_TASK_MIN": array.first,
+        "ARRAY_TASK_MAX": array.indices()[-1],
+        "ARRAY_TASK_COUNT": len(array),
+        "ARRAY_TASK_STEP": array.step,
+    }
+
+
+def _per_node(tasks: int, nodes: int) -> list[int]:
+    """Deal tasks to nodes, the first ones one more where it does not come out even."""
+    return [tasks // nodes + (place < tasks % nodes) for place in range(nodes)]

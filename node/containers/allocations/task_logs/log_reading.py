@@ -1,0 +1,155 @@
+"""Reads and follows the output of this node's containers, running or ended.
+
+Decides how long a command waits for its readers. While a reader that wants the whole output keeps asking, nothing that
+it has not read yet is dropped, and a full pipe slows the command down. The reader that submitted the job with `run`
+gets more time than other readers. Services never wait for readers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import trio
+
+from node.base import logs
+from node.containers.allocations.task_logs.output import OutputStore
+from node.containers.runtime import log_times, steps
+from node.containers.runtime.errors import UnknownContainerError
+from node.containers.runtime.log_times import Note
+from node.containers.runtime.protocol import STREAMS, LogChunk, Stream, Usage
+from node.containers.runtime.runtime import Runtime
+from node.containers.runtime.steps import TaskSteps
+from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.task import AllocationId
+
+log = logs.get("allocations")
+
+POLL_S = 0.1
+OWNER_WAIT_S, ONLOOKER_WAIT_S = 60.0, 10.0
+"""How long a command waits for a reader that has stopped asking."""
+READERS_MAX = 16
+
+
+class _Reader(msgspec.Struct):
+    """It has everything before `confirmed`, was sent the output before `sent`, and is waited for until `until_s`."""
+
+    confirmed: int
+    sent: int
+    until_s: float
+
+
+class _Readers:
+    """The readers of one stream. They have no names: a request that goes on where an answer ended is from the same
+    reader.
+    """
+
+    def __init__(self) -> None:
+        self._readers: list[_Reader] = []
+
+    def ask(self, offset: int, now_s: float, wait_s: float) -> _Reader:
+        """One asks from this offset on."""
+        others = [each for each in self._readers if each.until_s > now_s and offset not in (each.confirmed, each.sent)]
+        reader = _Reader(offset, offset, now_s + wait_s)
+        self._readers = [*others[1 - READERS_MAX :], reader]
+        return reader
+
+    @property
+    def least(self) -> int:
+        """The offset up to which all readers have the output."""
+        return min(each.confirmed for each in self._readers)
+
+    @property
+    def until_s(self) -> float:
+        """Until when any of them is waited for."""
+        return max(each.until_s for each in self._readers)
+
+
+class LogReader:
+    def __init__(
+        self, runtime: Runtime, output: OutputStore, running: Callable[[AllocationId], JobSpec | None]
+    ) -> None:
+        """`running`: the job of a container that has not ended."""
+        self._runtime = runtime
+        self._output = output
+        self._running = running
+        self._readers: dict[tuple[AllocationId, Stream], _Readers] = {}
+
+    async def read(
+        self, id: AllocationId, stream: Stream, offset: int, limit: int, wait_s: float = 0.0, whole: bool = False
+    ) -> tuple[LogChunk, bool]:
+        """Return a piece and whether the container has ended and nothing follows; waits for new bytes if asked.
+
+        `whole`: this reader wants everything, so the command has to wait for it.
+        """
+        deadline = trio.current_time() + wait_s
+        reader = self._register(id, stream, offset) if whole else None
+        while True:
+            ended = self._running(id) is None
+            chunk = self._read(str(id), stream, offset, limit)
+            if chunk.data or ended or trio.current_time() >= deadline:
+                if reader is not None:
+                    reader.sent = chunk.offset + len(chunk.data)
+                return chunk, ended and chunk.offset + len(chunk.data) >= chunk.size
+            await trio.sleep(POLL_S)
+
+    def start_of(self, id: AllocationId, stream: Stream, since_ms: int, lines: int | None) -> int:
+        """Return the offset to read from: that of a time, or a later one for the last `lines` lines."""
+        folder = self._folder(id)
+        if not folder.is_dir():  # it never ran
+            return 0
+        since = log_times.offset_since(folder, stream, since_ms) if since_ms else 0
+        return max(since, log_times.offset_of_last(folder, stream, lines)) if lines is not None else since
+
+    def notes(self, id: AllocationId, stream: Stream, start: int, end: int) -> list[Note]:
+        if start == end:
+            return []
+        return log_times.notes_between(self._folder(id), stream, start, end)
+
+    def steps(self, ids: Sequence[AllocationId]) -> list[TaskSteps]:
+        """Return the steps of containers, running or ended. Blocks."""
+        usage = self._runtime.usage() if any(self._running(id) for id in ids) else {}
+        return [self._steps(str(id), usage.get(str(id))) for id in ids]
+
+    def _steps(self, name: str, usage: Usage | None) -> TaskSteps:
+        if self._output.has(name):
+            return TaskSteps(self._output.steps(name))
+        path = self._runtime.steps_path(name)
+        recorded = steps.read(path) if path is not None else ()
+        return TaskSteps(recorded, usage.cpu_ns / 1e9, usage.memory_bytes) if usage is not None else TaskSteps(recorded)
+
+    def await_owner(self, id: AllocationId) -> None:
+        """Called before a command starts whose whole output its submitter will read."""
+        for stream in STREAMS:
+            self._register(id, stream, 0)
+
+    def forget(self, id: AllocationId) -> None:
+        for stream in STREAMS:
+            self._readers.pop((id, stream), None)
+
+    def _register(self, id: AllocationId, stream: Stream, offset: int) -> _Reader | None:
+        spec = self._running(id)
+        if spec is None or (spec.kind is JobKind.SERVICE and not spec.attached):
+            return None
+        readers = self._readers.setdefault((id, stream), _Readers())
+        now_s = trio.current_time()
+        reader = readers.ask(offset, now_s, OWNER_WAIT_S if spec.attached else ONLOOKER_WAIT_S)
+        try:
+            self._runtime.await_reader(str(id), stream, readers.least, readers.until_s - now_s)
+        except UnknownContainerError:
+            log.debug("read before it was set up", container=str(id))
+        except OSError as error:
+            log.warning("a command does not wait for its reader", container=str(id), why=str(error))
+        return reader
+
+    def _folder(self, id: AllocationId) -> Path:
+        name = str(id)
+        return self._output.folder(name) if self._output.has(name) else self._runtime.log_path(name, "stdout").parent
+
+    def _read(self, name: str, stream: Stream, offset: int, limit: int) -> LogChunk:
+        if not self._output.has(name):  # what is kept is whole, while the runtime's files go one by one
+            with suppress(UnknownContainerError, FileNotFoundError):
+                return self._runtime.read_log(name, stream, offset, limit)
+        return self._output.read(name, stream, offset, limit)

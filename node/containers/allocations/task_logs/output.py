@@ -1,0 +1,160 @@
+"""Keeps the output of containers after they are gone.
+
+    DIRECTORY/ID/       the files of ID's streams, as the supervisor wrote them (node/containers/runtime/logs.py)
+    DIRECTORY/ID/steps  what `srun` started in it
+    DIRECTORY/ID.stdout what the first release kept of a stream: a line with the offset of its first byte and the
+                        stream's size, then the bytes
+
+Bounded by count and bytes, the oldest outputs are forgotten first, and by attempts of a task, so that a service that
+crashes over and over takes no other's place. `adopt` works in a thread, one at a time, beside `read` in the loop: an
+output appears whole and under its name in one step, and a reader finds it, or nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+from collections import OrderedDict
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from node.containers.runtime import steps
+from node.containers.runtime.errors import UnknownContainerError
+from node.containers.runtime.logs import read_log
+from node.containers.runtime.protocol import STREAMS, LogChunk, Stream
+from node.containers.runtime.runtime import Runtime
+from node.containers.runtime.steps import Step
+from scheduler.model.task import ATTEMPTS_KEPT, AllocationId
+
+_UNFINISHED = ".new"
+_encode_steps = msgspec.msgpack.Encoder().encode
+_decode_steps = msgspec.msgpack.Decoder(tuple[Step, ...]).decode
+
+
+class OutputStore:
+    """The kept output of this node's ended containers. Not durable on purpose: a lost output costs no job."""
+
+    def __init__(self, directory: Path, count_max: int, bytes_max: int) -> None:
+        self._directory = directory
+        self._count_max = count_max
+        self._bytes_max = bytes_max
+        self._adopting = threading.Lock()
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for unfinished in directory.glob(f"*{_UNFINISHED}"):
+            _remove(unfinished)
+        entries = sorted((entry.stat().st_mtime, entry.name, _size(entry)) for entry in directory.iterdir())
+        self._sizes: OrderedDict[str, int] = OrderedDict((name, size) for _, name, size in entries)
+        self._bytes = sum(self._sizes.values())
+
+    @staticmethod
+    def is_any(runtime: Runtime, name: str) -> bool:
+        """Whether an ended container has written anything. Most have not, and need no thread."""
+        try:
+            wrote = any(runtime.read_log(name, stream, 0, 0).size for stream in STREAMS)
+            return wrote or runtime.steps_path(name) is not None
+        except UnknownContainerError:
+            return False
+
+    def adopt(self, runtime: Runtime, name: str) -> None:
+        """Keep what an ended container wrote, which the runtime is about to forget; OSError."""
+        with self._adopting:
+            if name in self._sizes:
+                return
+            unfinished = self._directory / f"{name}{_UNFINISHED}"
+            unfinished.mkdir(mode=0o700)
+            try:
+                size = runtime.link_logs(name, unfinished) + self._keep_steps(runtime.steps_path(name), unfinished)
+                unfinished.rename(self._directory / name)
+            except UnknownContainerError:
+                return
+            finally:
+                _remove(unfinished)
+            self._count(name, size)
+
+    def take(self, name: str, folder: Path) -> None:
+        """Keep a folder with nothing but the output of a task of a range, unless it was taken before; OSError."""
+        if not folder.exists():
+            return
+        self.forget(name)
+        with self._adopting:
+            if (folder / steps.STEPS).exists():
+                self._keep_steps(folder / steps.STEPS, folder)
+            size = _size(folder)
+            shutil.move(folder, self._directory / name)
+            self._count(name, size)
+
+    def _count(self, name: str, size: int) -> None:
+        self._sizes[name] = size
+        self._bytes += size
+        self._prune(name)
+
+    @staticmethod
+    def _keep_steps(path: Path | None, target: Path) -> int:
+        if path is None:
+            return 0
+        return (target / steps.STEPS).write_bytes(_encode_steps(steps.read(path)))
+
+    def steps(self, name: str) -> tuple[Step, ...]:
+        try:
+            return _decode_steps((self._directory / name / steps.STEPS).read_bytes())
+        except FileNotFoundError:
+            return ()
+
+    def forget(self, name: str) -> None:
+        """Another container of this name begins: its home's ledger is older than what the former one wrote."""
+        for kept in (name, *(f"{name}.{stream}" for stream in STREAMS)):
+            if kept in self._sizes:
+                with self._adopting:
+                    self._bytes -= self._sizes.pop(kept, 0)
+                _remove(self._directory / kept)
+
+    def has(self, name: str) -> bool:
+        return name in self._sizes
+
+    def folder(self, name: str) -> Path:
+        return self._directory / name
+
+    def read(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
+        """Return a piece of a kept stream; an empty one where nothing was written or it is forgotten."""
+        try:
+            return read_log(self._directory / name, stream, offset, bytes_max)
+        except FileNotFoundError:
+            return _read_old(self._directory / f"{name}.{stream}", offset, bytes_max)
+
+    def _prune(self, newest: str) -> None:
+        for name in self._surplus(newest):
+            self._bytes -= self._sizes.pop(name)
+            _remove(self._directory / name)
+
+    def _surplus(self, newest: str) -> Iterator[str]:
+        id_ = AllocationId.parse(newest)
+        former = str(AllocationId(id_.job, id_.index, id_.attempt - ATTEMPTS_KEPT))
+        if former in self._sizes:
+            yield former
+        while self._sizes and (len(self._sizes) > self._count_max or self._bytes > self._bytes_max):
+            yield next(iter(self._sizes))
+
+
+def _size(entry: Path) -> int:
+    return sum(each.stat().st_size for each in (entry.iterdir() if entry.is_dir() else (entry,)))
+
+
+def _remove(entry: Path) -> None:
+    if entry.is_dir():
+        shutil.rmtree(entry, ignore_errors=True)
+    else:
+        entry.unlink(missing_ok=True)
+
+
+def _read_old(path: Path, offset: int, bytes_max: int) -> LogChunk:
+    try:
+        with path.open("rb") as source:
+            first, size = (int(word) for word in source.readline().split())
+            offset = max(offset, first)
+            source.seek(offset - first, os.SEEK_CUR)
+            return LogChunk(offset=offset, data=source.read(bytes_max), size=size)
+    except FileNotFoundError:
+        return LogChunk(offset=offset, data=b"", size=0)

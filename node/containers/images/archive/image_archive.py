@@ -1,0 +1,139 @@
+"""Recognises archives that hold a packed image (an OCI layout, or from `docker save`), and copies their files to disk.
+
+Owns what the names in an archive tell about its kind, and the copy of the packed files on disk, each with its digest.
+Knows nothing of what the files say (`oci`). Tools name the files as they like: only the manifest tells which is which.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import posixpath
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+
+from node.containers.images.archive.entries import Bounds, Kind, Member, checked_path, shown
+from node.containers.images.errors import ArchiveError
+
+FILES_MAX = 4_096
+LINKS_MAX = 8
+TEXT_BYTES_MAX = 4 * 2**20
+OCI_MARK, OCI_INDEX, DOCKER_MANIFEST = "oci-layout", "index.json", "manifest.json"
+ROOT_FOLDER = re.compile(
+    "bin|boot|dev|etc|home|lib|lib32|lib64|libx32|media|mnt|nix|opt|proc|root|run|sbin|srv|sys|tmp|usr|var"
+)
+"""What a root file system has, and no packed image."""
+
+_BLOB = re.compile(r"(blobs/)?(sha256[:/])?[0-9a-f]{64}(\.[a-z.]+|/layer\.tar)?")
+_OTHERS = frozenset((OCI_MARK, OCI_INDEX, DOCKER_MANIFEST, "repositories", "version"))
+
+
+class PackedFile(msgspec.Struct, frozen=True):
+    """One file of the archive, copied to disk."""
+
+    name: str
+    path: Path
+    digest: str
+    size_bytes: int
+
+    def text(self) -> bytes:
+        """Return the content of a small file; raises ArchiveError for a large one."""
+        if self.size_bytes > TEXT_BYTES_MAX:
+            raise ArchiveError(f"{self.name}: {self.size_bytes} bytes of JSON; at most {TEXT_BYTES_MAX} are taken")
+        return self.path.read_bytes()
+
+
+class PackedFiles:
+    """What an archive packs, by name. A link has two texts: seen from its own folder, and from the archive's root."""
+
+    def __init__(self, files: dict[str, PackedFile], links: dict[str, tuple[str, str]]) -> None:
+        self._files = files
+        self._links = links
+
+    def __contains__(self, name: str) -> bool:
+        return self._find(name) is not None
+
+    @property
+    def has_blobs(self) -> bool:
+        """Whether files are called by their digests, as those of images are."""
+        return any(_BLOB.fullmatch(name) for name in self._files)
+
+    @property
+    def has_others(self) -> bool:
+        return not all(name in _OTHERS or _BLOB.fullmatch(name) for name in self._files)
+
+    def get(self, *names: str) -> PackedFile:
+        """Return a file that has one of these names, found through the archive's own links; ArchiveError."""
+        for name in names:
+            if (file := self._find(name)) is not None:
+                return file
+        raise ArchiveError(f"{names[0][:200]!r} is named by the image's manifest, but the archive does not hold it")
+
+    def _find(self, name: str) -> PackedFile | None:
+        for _ in range(LINKS_MAX):
+            if name in self._files or name not in self._links:
+                break
+            beside, from_root = self._links[name]
+            name = beside if beside in self._files or beside in self._links else from_root
+        return self._files.get(name)
+
+
+def collect(members: Iterable[Member], folder: Path, bounds: Bounds) -> PackedFiles | None:
+    """Copy an archive's files into a new folder; None as soon as something in it belongs to a root file system.
+
+    Raises ArchiveError. Names of the archive never become names on disk.
+    """
+    folder.mkdir(mode=0o700)
+    files: dict[str, PackedFile] = {}
+    links: dict[str, tuple[str, str]] = {}
+    room_bytes = bounds.total_bytes_max
+    for count, member in enumerate(members):
+        path = checked_path(member.name, bounds)
+        name = path.decode("utf-8", "replace")
+        if ROOT_FOLDER.fullmatch(name.partition("/")[0]):
+            return None
+        if member.kind is Kind.FILE:  # a second one of the same name counts: Jib writes a layer as often as it is used
+            files[name] = _copied(member, name, folder / str(count), room_bytes)
+            room_bytes -= files[name].size_bytes
+        elif member.kind in (Kind.SYMLINK, Kind.HARD_LINK):
+            links[name] = _targets(name, member)
+        elif member.kind is not Kind.DIRECTORY:
+            return None
+        if len(files) + len(links) > FILES_MAX:
+            if PackedFiles(files, links).has_blobs:
+                raise ArchiveError(f"{shown(path)}: a packed image of more than {FILES_MAX} files")
+            return None
+    return PackedFiles(*_unwrapped(files, links))
+
+
+def _unwrapped(
+    files: dict[str, PackedFile], links: dict[str, tuple[str, str]]
+) -> tuple[dict[str, PackedFile], dict[str, tuple[str, str]]]:
+    """Leave out the one folder that all is in, if somebody packed a layout's folder instead of what is in it."""
+    top = next(iter(files), "").partition("/")[0] + "/"
+    inner = {name.removeprefix(top): file for name, file in files.items() if name.startswith(top)}
+    if len(inner) < len(files) or links or not {OCI_INDEX, DOCKER_MANIFEST} & set(inner):
+        return files, links
+    return inner, links
+
+
+def _targets(name: str, member: Member) -> tuple[str, str]:
+    text = member.target.decode("utf-8", "replace")
+    from_root = posixpath.normpath(text).lstrip("/")
+    if member.kind is Kind.HARD_LINK:
+        return from_root, from_root
+    return posixpath.normpath(posixpath.join(posixpath.dirname(name), text)), from_root
+
+
+def _copied(member: Member, name: str, path: Path, room_bytes: int) -> PackedFile:
+    digest, size_bytes = hashlib.sha256(), 0
+    with path.open("xb") as file:
+        for chunk in member.content:
+            size_bytes += len(chunk)
+            if size_bytes > room_bytes:
+                raise ArchiveError(f"{shown(name.encode())}: the packed image is larger than what is taken")
+            digest.update(chunk)
+            file.write(chunk)
+    return PackedFile(name, path, f"sha256:{digest.hexdigest()}", size_bytes)

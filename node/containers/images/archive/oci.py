@@ -1,0 +1,368 @@
+"""Reads the metadata of packed images, in OCI's and Docker's formats: their layers and how to run them.
+
+Reads an OCI image layout ("OCI Image Layout", "Image Manifest", "Image Configuration" of the image specification), the
+manifest.json of `docker save` and that of skopeo's `dir:`. Every file is checked against the digest and size in the
+file that names it. The content of layers is checked against the configuration's `diff_ids` when they are unpacked.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+
+from node.containers.images.archive import platforms
+from node.containers.images.archive.image_archive import DOCKER_MANIFEST, OCI_INDEX, OCI_MARK, PackedFile, PackedFiles
+from node.containers.images.archive.platforms import Platform
+from node.containers.images.config import ImageConfig, checked
+from node.containers.images.errors import ArchiveError
+from node.containers.images.reference import is_digest
+from scheduler.model.spec.health import COUNT_MAX, PERIOD_S_MAX, PERIOD_S_MIN, Health, OnUnhealthy
+
+LAYERS_MAX = 256
+INDEX_DEPTH_MAX = 3
+
+_NAMED_BY_DIGEST = re.compile(r"(?:blobs/sha256/|sha256:)?([0-9a-f]{64})(\.json)?")
+_INDEX_TYPES = (".index.v1+json", ".manifest.list.v2+json")
+_CONFIGURATION_TYPES = ("image.config.v1+json", "container.image.v1+json")
+_NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
+
+T = TypeVar("T")
+_Files = tuple[PackedFile, Sequence[PackedFile]]
+"""An image's configuration and its layers, lowest first."""
+
+
+class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
+    """Names a blob by its digest."""
+
+    digest: str
+    size: int
+    media_type: str = ""
+    platform: Platform | None = None
+    annotations: dict[str, str] | None = None
+
+    @property
+    def called(self) -> str:
+        """The image's name, where the archive gives one."""
+        return next((self.annotations[key] for key in _NAMES if self.annotations and key in self.annotations), "")
+
+
+class _Index(msgspec.Struct, frozen=True):
+    manifests: list[Descriptor] | None
+
+
+class _Manifest(msgspec.Struct, frozen=True):
+    config: Descriptor
+    layers: list[Descriptor] | None
+
+
+class ManifestOrIndex(msgspec.Struct, frozen=True):
+    """What a registry and skopeo have for an image: its parts, or with all platforms an index."""
+
+    config: Descriptor | None = None
+    layers: list[Descriptor] | None = None
+    manifests: list[Descriptor] | None = None
+
+
+DOCKERS = Health(interval_s=30.0, timeout_s=30.0, start_period_s=0.0, unhealthy=OnUnhealthy.REPORT)
+"""A check, where its image says nothing."""
+
+
+class _Healthcheck(msgspec.Struct, frozen=True, rename="pascal"):
+    """Times are nanoseconds; 0 stands for Docker's own."""
+
+    test: list[str] | None = None
+    interval: int = 0
+    timeout: int = 0
+    start_period: int = 0
+    retries: int = 0
+
+
+class _Run(msgspec.Struct, frozen=True, rename="pascal"):
+    entrypoint: list[str] | str | None = None
+    cmd: list[str] | str | None = None
+    env: list[str] | None = None
+    user: str | None = None
+    working_dir: str | None = None
+    stop_signal: str | None = None
+    healthcheck: _Healthcheck | None = None
+    shell: list[str] | None = None
+
+
+class _RootFs(msgspec.Struct, frozen=True):
+    diff_ids: list[str] | None = None
+
+
+class _Configuration(msgspec.Struct, frozen=True):
+    rootfs: _RootFs
+    config: _Run | None = None
+    architecture: str = ""
+    os: str = ""
+    variant: str = ""
+
+    @property
+    def platform(self) -> Platform:
+        return Platform(self.architecture, self.os, self.variant)
+
+
+class _DockerImage(msgspec.Struct, frozen=True, rename="pascal"):
+    config: str
+    layers: list[str] | None = None
+    repo_tags: list[str] | None = None
+
+
+class Layer(msgspec.Struct, frozen=True):
+    """A tar, compressed or not, and the digest of what is in it once it is not."""
+
+    file: PackedFile
+    content_digest: str
+
+
+class ImagePlan(msgspec.Struct, frozen=True):
+    """What is to be unpacked, lowest layer first."""
+
+    layers: tuple[Layer, ...]
+    config: ImageConfig
+    stop_signal: str = ""
+    """As the image spells it."""
+
+
+class _PackedImage(msgspec.Struct, frozen=True):
+    """An image of the archive for one platform."""
+
+    image: str
+    """The same for all platforms of one image."""
+    name: str
+    platform: Platform
+    files: Callable[[], _Files]
+    """Raises ArchiveError where the archive does not hold them."""
+
+
+def read_manifest(file: PackedFile) -> ManifestOrIndex:
+    return _decode(file, ManifestOrIndex)
+
+
+def best(manifests: Sequence[Descriptor]) -> Descriptor:
+    """Return the manifest of an index whose image runs here best, of several as good the first; ArchiveError.
+
+    One that names no platform may be anything: it is taken where no other will do.
+    """
+    ranked = [
+        ((each.platform is None, rank), each)
+        for each in manifests
+        if (rank := platforms.rank(each.platform or Platform())) is not None
+    ]
+    if not ranked:
+        others = ", ".join(sorted({str(each.platform) for each in manifests}))[:200]
+        raise ArchiveError(f"there is no image for {platforms.here()}, only for {others or 'nothing'}")
+    return min(ranked, key=lambda each: each[0])[1]
+
+
+def read(packed: PackedFiles) -> ImagePlan | None:
+    """Return the one image of this host's architecture, None for files that are no packed image; ArchiveError."""
+    if OCI_INDEX in packed and (OCI_MARK in packed or packed.has_blobs):
+        return plan(*_chosen(list(_in_layout(packed, _decode(packed.get(OCI_INDEX), _Index)))).files())
+    if DOCKER_MANIFEST in packed and (packed.has_blobs or not packed.has_others or _lists_images(packed)):
+        return plan(*_chosen(list(_in_manifest(packed))).files())
+    if packed.has_blobs:
+        raise ArchiveError(
+            "the archive holds parts of an image, but neither manifest.json nor index.json, which say how they belong"
+            " together; pack the whole image, for example with `docker save`"
+        )
+    return None
+
+
+def _chosen(images: Sequence[_PackedImage]) -> _PackedImage:
+    """Return the image that runs here best, of several as good the first."""
+    ranked = [(rank, each) for each in images if (rank := platforms.rank(each.platform)) is not None]
+    count = len({each.image for _, each in ranked})
+    if count != 1:
+        others = sorted({str(each.platform) for each in images} - {""})
+        names = list(dict.fromkeys(each.name for _, each in ranked if each.name)) or (others if not ranked else [])
+        told = f" ({', '.join(names[:8])[:200]})" if names else ""
+        raise ArchiveError(
+            f"the archive holds {count} images for {platforms.here()}{told}; pack exactly one, by its name and tag"
+        )
+    return min(ranked, key=lambda each: each[0])[1]
+
+
+def _in_layout(packed: PackedFiles, index: _Index) -> Iterator[_PackedImage]:
+    """Yield the images of a layout. It need not hold anything for other platforms."""
+    for top, each in _listed(packed, index):
+        platform = each.platform
+        if platform is None:
+            manifest = _decode(_blob(packed, each), _Manifest)
+            kind = manifest.config.media_type
+            if kind and not kind.endswith(_CONFIGURATION_TYPES):
+                continue  # a signature, or a list of what is in an image
+            platform = _decode(_blob(packed, manifest.config), _Configuration).platform
+        yield _PackedImage(
+            image=top.called or ("" if top.platform else top.digest),
+            name=top.called,
+            platform=platform,
+            files=partial(_files_of, packed, each),
+        )
+
+
+def _listed(packed: PackedFiles, index: _Index) -> list[tuple[Descriptor, Descriptor]]:
+    """Return the manifests that an index lists, itself or through others, each with that index's own entry."""
+    manifests: list[tuple[Descriptor, Descriptor]] = []
+    seen: set[str] = set()
+    level = [(each, each) for each in index.manifests or ()]
+    for _ in range(INDEX_DEPTH_MAX + 1):
+        deeper: list[tuple[Descriptor, Descriptor]] = []
+        for top, each in level:
+            if each.digest in seen:
+                continue
+            seen.add(each.digest)
+            if _is_index(packed, each):
+                deeper += [(top, inner) for inner in _decode(_blob(packed, each), _Index).manifests or ()]
+            else:
+                manifests.append((top, each))
+        level = deeper
+    if level:
+        raise ArchiveError(f"indexes within indexes, more than {INDEX_DEPTH_MAX} deep")
+    return manifests
+
+
+def _is_index(packed: PackedFiles, descriptor: Descriptor) -> bool:
+    """By its type, or where that is missing by what it is."""
+    if descriptor.media_type or descriptor.platform is not None:
+        return descriptor.media_type.endswith(_INDEX_TYPES)
+    return read_manifest(_blob(packed, descriptor)).manifests is not None
+
+
+def _files_of(packed: PackedFiles, descriptor: Descriptor) -> _Files:
+    return _files(packed, _decode(_blob(packed, descriptor), _Manifest))
+
+
+def _files(packed: PackedFiles, manifest: _Manifest) -> _Files:
+    return _blob(packed, manifest.config), [_blob(packed, layer) for layer in manifest.layers or ()]
+
+
+def _blob(packed: PackedFiles, descriptor: Descriptor) -> PackedFile:
+    if not is_digest(descriptor.digest):
+        raise ArchiveError(f"digest {descriptor.digest[:80]!r}; only sha256 with 64 hexadecimal digits is taken")
+    name = descriptor.digest.removeprefix("sha256:")
+    file = packed.get(f"blobs/sha256/{name}", name, f"{name}.manifest.json")
+    _check(file, descriptor.digest)
+    if file.size_bytes != descriptor.size:
+        raise ArchiveError(f"{file.name}: has {file.size_bytes} bytes, its descriptor says {descriptor.size}")
+    return file
+
+
+def _check(file: PackedFile, digest: str) -> None:
+    if file.digest != digest:
+        raise ArchiveError(f"{file.name}: its content is {file.digest}, wanted was {digest}")
+
+
+def _lists_images(packed: PackedFiles) -> bool:
+    """Whether a manifest.json is that of an image: many other things have a file of that name."""
+    try:
+        listed = _manifest(packed)
+    except ArchiveError:
+        return False
+    return bool(listed.config or listed.manifests if isinstance(listed, ManifestOrIndex) else listed)
+
+
+def _manifest(packed: PackedFiles) -> list[_DockerImage] | ManifestOrIndex:
+    kind: Any = list[_DockerImage] | ManifestOrIndex
+    listed: list[_DockerImage] | ManifestOrIndex = _decode(packed.get(DOCKER_MANIFEST), kind)
+    return listed
+
+
+def _in_manifest(packed: PackedFiles) -> Iterator[_PackedImage]:
+    """Yield the images that a manifest.json names: docker's, or that of skopeo's `dir:`."""
+    listed = _manifest(packed)
+    if isinstance(listed, list):
+        for image in listed:
+            config, *layers = (packed.get(name) for name in (image.config, *(image.layers or ())))
+            if named := _NAMED_BY_DIGEST.fullmatch(config.name):  # the layers' content is checked in any case
+                _check(config, f"sha256:{named[1]}")
+            yield _docker_image(config.digest, next(iter(image.repo_tags or ()), ""), (config, layers))
+    elif listed.config:
+        yield _docker_image(listed.config.digest, "", _files(packed, _Manifest(listed.config, listed.layers)))
+    else:
+        yield from _in_layout(packed, _Index(listed.manifests))
+
+
+def _docker_image(image: str, name: str, files: _Files) -> _PackedImage:
+    return _PackedImage(image, name, _decode(files[0], _Configuration).platform, lambda: files)
+
+
+def plan(config_file: PackedFile, layers: Sequence[PackedFile]) -> ImagePlan:
+    configuration = _decode(config_file, _Configuration)
+    if platforms.rank(configuration.platform) is None:
+        raise ArchiveError(f"the image is for {configuration.platform}; this node runs {platforms.here()}")
+    digests = configuration.rootfs.diff_ids or ()
+    if not 1 <= len(layers) <= LAYERS_MAX or len(layers) != len(digests):
+        raise ArchiveError(
+            f"the image has {len(layers)} layers and digests of {len(digests)}; expected 1 to {LAYERS_MAX} and as many"
+        )
+    if not all(is_digest(digest) for digest in digests):
+        raise ArchiveError("the image's configuration names a layer by something else than a sha256 digest")
+    run = configuration.config or _Run()
+    pairs = zip(layers, digests, strict=True)
+    return ImagePlan(tuple(Layer(*pair) for pair in pairs), _config(run), run.stop_signal or "")
+
+
+def _config(run: _Run) -> ImageConfig:
+    return checked(
+        ImageConfig(
+            entrypoint=_words(run.entrypoint),
+            cmd=_words(run.cmd),
+            env=tuple(_variables(run.env or ())),
+            user=_user(run.user or ""),
+            workdir=_workdir(run.working_dir or ""),
+        ).with_health(_health(run.healthcheck or _Healthcheck(), run.shell or ["/bin/sh", "-c"]))
+    )
+
+
+def _health(said: _Healthcheck, shell: list[str]) -> Health | None:
+    """Like Docker, check nothing by a kind of test that is not known. Times beyond our bounds are at the bound."""
+    kind, *words = said.test or ["NONE"]
+    if kind not in ("CMD", "CMD-SHELL") or not words:
+        return None
+    return Health(
+        command=(*(shell if kind == "CMD-SHELL" else ()), *words),
+        interval_s=_seconds(said.interval, DOCKERS.interval_s),
+        timeout_s=_seconds(said.timeout, DOCKERS.timeout_s),
+        start_period_s=_seconds(said.start_period, DOCKERS.start_period_s),
+        failures_max=min(said.retries, COUNT_MAX) if said.retries > 0 else DOCKERS.failures_max,
+        unhealthy=DOCKERS.unhealthy,
+    )
+
+
+def _seconds(nanoseconds: int, usual_s: float) -> float:
+    return min(max(nanoseconds / 1e9, PERIOD_S_MIN), PERIOD_S_MAX) if nanoseconds > 0 else usual_s
+
+
+def _user(text: str) -> str:
+    """Take what docker takes: either side of the colon may be empty."""
+    user, _, group = text.strip().partition(":")
+    return f"{user or 0}:{group}" if group else user
+
+
+def _workdir(text: str) -> str:
+    return posixpath.normpath("/" + text.lstrip("/")) if text.startswith("/") else text
+
+
+def _words(command: list[str] | str | None) -> tuple[str, ...]:
+    """Old tools write a command of one word without a list."""
+    return (command,) if isinstance(command, str) and command else tuple(command or ())
+
+
+def _variables(lines: Iterable[str]) -> list[tuple[str, str]]:
+    """Return each variable once, with its last value."""
+    return list({name: value for name, _, value in (line.partition("=") for line in lines if line)}.items())
+
+
+def _decode(file: PackedFile, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(file.text(), type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ArchiveError(f"{file.name}: is not what an image of its kind has there ({str(error)[:200]})") from None

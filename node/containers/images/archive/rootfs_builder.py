@@ -1,0 +1,387 @@
+"""Builds a root file system on disk from unchecked members of an archive, and lists what it holds.
+
+The rules, all of them here or in `entries`:
+- where a link leads is worked out in the list, as the container's kernel would; on disk, an entry's parents are
+  directories made here, so nothing is ever written through a link;
+- a hard link shares the content of an entry that came earlier;
+- of two entries of one path the later counts, as where an archive was appended to; two directories are one;
+- devices are left out: a container gets a /dev of its own;
+- owners beyond a container's ids are nobody on disk, where they could not be mapped, and themselves in the list;
+- setuid and setgid bits are kept: the programs run in a user namespace, and the store is closed to other users;
+- a symlink's text is stored as it is, wherever it points: it is followed inside the container only.
+
+The folder must be private to this process: the checks are made on the list in memory, which is only as good as the
+promise that nobody else changes the folder meanwhile.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Container, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from node.base.host.durable_file import held
+from node.containers.images.archive.entries import (
+    CONTAINER_ID_MAX,
+    NOBODY,
+    Bounds,
+    Entry,
+    Kind,
+    Member,
+    check_attributes,
+    checked_path,
+    shown,
+)
+from node.containers.images.archive.links import follow
+from node.containers.images.archive.notes import Notes
+from node.containers.images.errors import ArchiveError, not_stored
+
+USUAL_DEVICES = {
+    b"dev/null": (1, 3),
+    b"dev/zero": (1, 5),
+    b"dev/full": (1, 7),
+    b"dev/random": (1, 8),
+    b"dev/urandom": (1, 9),
+    b"dev/tty": (5, 0),
+    b"dev/console": (5, 1),
+    b"dev/ptmx": (5, 2),
+}
+# What a container gets mounted must exist already: the image is read-only. Part of the image, so of its digest.
+MOUNT_DIRECTORIES = {
+    b"dev": 0o755,
+    b"proc": 0o555,
+    b"sys": 0o555,
+    b"tmp": 0o1777,
+    b"run": 0o755,
+    b"mnt": 0o755,
+    b"work": 0o755,
+    b"var/tmp": 0o1777,
+}
+MOUNT_FILES = (b"etc/hosts", b"etc/resolv.conf")
+NO_LINKS = (b"dev", b"proc", b"sys", b"tmp")
+"""Mounted in every container, so that they must be directories; the others may be links to some."""
+LEFT_OUT = (Kind.CHARACTER_DEVICE, Kind.BLOCK_DEVICE)
+DEVICES_NOTE = "left out, since containers have devices of their own"
+USUAL = frozenset((b"bin", b"etc", b"lib", b"sbin", b"usr", b"var"))
+USUAL_MIN = 3
+WRAPPED_NOTE = "a whole root file system lies in a folder, where containers don't look; pack what is in it"
+UNWRAPPED_NOTE = "the image is what is in this folder, and nothing beside it"
+ATTRIBUTES_NOTE = "without access control lists and extended attributes, which images don't keep"
+OWNERS_NOTE = f"owned by nobody in containers, which have no ids above {CONTAINER_ID_MAX}"
+
+
+class Node(msgspec.Struct):
+    """What one or, with hard links, several paths name."""
+
+    kind: Kind
+    mode: int
+    uid: int
+    gid: int
+    mtime_s: int
+    size_bytes: int = 0
+    target: bytes = b""
+    capability: bytes = b""
+
+    def entry(self, path: bytes, first_path: bytes) -> Entry:
+        """Return what is stored for a path; the first path of a hard-linked group carries the content."""
+        if path != first_path:
+            return Entry(path, Kind.HARD_LINK, self.mode, self.uid, self.gid, self.mtime_s, target=first_path)
+        return Entry(
+            path, self.kind, self.mode, self.uid, self.gid, self.mtime_s, self.size_bytes, self.target, self.capability
+        )
+
+
+def _node_of(member: Member) -> Node:
+    # A symlink's mode means nothing and differs between tools.
+    mode = 0o777 if member.kind is Kind.SYMLINK else member.mode & 0o7777
+    target = member.target if member.kind is Kind.SYMLINK else b""
+    capability = member.capability if member.kind is Kind.FILE else b""
+    return Node(member.kind, mode, member.uid, member.gid, member.mtime_s, 0, target, capability)
+
+
+class RootfsBuilder:
+    """Takes members one by one; `finish` returns the entries sorted by path. Blocking: call it from a thread."""
+
+    def __init__(self, folder: Path, bounds: Bounds | None = None, *, privileged: bool | None = None) -> None:
+        self._root = os.fsencode(folder)
+        self._bounds = bounds or Bounds()
+        # Without root, files belong to the user and only the list remembers their owners and special bits.
+        self._privileged = os.geteuid() == 0 if privileged is None else privileged
+        self._nodes: dict[bytes, Node] = {}
+        self._names: dict[bytes, dict[bytes, None]] = {}
+        """What is in each directory."""
+        self._left_out: set[bytes] = set()
+        self.notes = Notes()
+        self._total_bytes = 0
+        self._total_entries = 0
+        os.mkdir(self._root, 0o700)
+
+    def add(self, member: Member) -> None:
+        """Create one entry; raises ArchiveError, after which the whole folder is to be thrown away."""
+        self._count_entry(member.name)
+        path = checked_path(member.name, self._bounds)
+        check_attributes(member)
+        if not path and member.kind is not Kind.DIRECTORY:
+            raise ArchiveError(f"{shown(member.name)}: the root must be a directory, not a {member.kind.label}")
+        usual_device = member.kind is Kind.CHARACTER_DEVICE and USUAL_DEVICES.get(path) == member.device
+        if usual_device:
+            self._left_out.add(path)
+        if not path or usual_device:
+            return
+        with naming(member.name):
+            path = self._behind_links(path)
+            if member.kind in LEFT_OUT or (
+                member.kind is Kind.HARD_LINK and self._is_left_out(self._target_of(member))
+            ):
+                self.notes.add(DEVICES_NOTE, path)
+                self._remove(path)
+                self._left_out.add(path)
+                return
+            self._create_parents(path)
+            self._create(path, member)
+        if max(member.uid, member.gid) > CONTAINER_ID_MAX and member.kind is not Kind.HARD_LINK:
+            self.notes.add(OWNERS_NOTE, path)
+        if member.is_curtailed:
+            self.notes.add(ATTRIBUTES_NOTE, path)
+
+    def finish(self) -> list[Entry]:
+        """Add the mount points that are missing, set the directories' attributes and return what is there."""
+        if not self._nodes:
+            raise ArchiveError("the archive holds no files")
+        if folder := self.folder_with_all():
+            self.notes.add(WRAPPED_NOTE, folder)
+        self._create_mount_points()
+        for path in sorted(self._nodes, reverse=True):
+            node = self._nodes[path]
+            if node.kind is Kind.DIRECTORY:
+                with naming(path):
+                    self._set_attributes(path, node, node.mode & 0o1777 | 0o700)
+        os.chmod(self._root, 0o755)  # noqa: S103 - the root of a container's file system; the store around it is closed
+        os.utime(self._root, (0, 0))
+        return self._entries()
+
+    def folder_with_all(self) -> bytes:
+        """Return the folder that looks like a root while the root does not, b"" where there is none."""
+        top = self._names.get(b"", {})
+        if USUAL & top.keys():
+            return b""
+        return next((name for name in top if len(USUAL & self._names.get(name, {}).keys()) >= USUAL_MIN), b"")
+
+    def _behind_links(self, path: bytes) -> bytes:
+        """Return where an entry is to be: its own name, in the directory that the links above it lead to."""
+        folder, _, name = path.rpartition(b"/")
+        if not folder or self._is_directory(folder):  # no link is in the path of what is there
+            return path
+        real = follow(folder, self._target_at)
+        if real is None:
+            raise ArchiveError(f"{shown(path)}: lies below links that lead in a circle")
+        return checked_path(real + b"/" + name, self._bounds)
+
+    def _target_of(self, hard_link: Member) -> bytes:
+        return self._behind_links(checked_path(hard_link.target, self._bounds))
+
+    def _is_left_out(self, path: bytes) -> bool:
+        return path in self._left_out and path not in self._nodes
+
+    def _target_at(self, path: bytes) -> bytes | None:
+        node = self._nodes.get(path)
+        return node.target if node is not None and node.kind is Kind.SYMLINK else None
+
+    def _is_directory(self, path: bytes) -> bool:
+        node = self._nodes.get(path)
+        return node is not None and node.kind is Kind.DIRECTORY
+
+    def _create_parents(self, path: bytes) -> None:
+        end = path.find(b"/")
+        while end >= 0:
+            parent = path[:end]
+            node = self._nodes.get(parent)
+            if node is None:
+                self._count_entry(path)
+                self._create(parent, Member(parent, Kind.DIRECTORY))
+            elif node.kind is not Kind.DIRECTORY:
+                raise ArchiveError(f"{shown(path)}: lies below {shown(parent)}, which is a {node.kind.label}")
+            end = path.find(b"/", end + 1)
+
+    def _create(self, path: bytes, member: Member) -> None:
+        known = self._nodes.get(path)
+        if known is not None and known.kind is Kind.DIRECTORY and member.kind is Kind.DIRECTORY:
+            self._keep(path, _node_of(member))
+            return
+        self._remove(path)
+        if member.kind is Kind.DIRECTORY:
+            os.mkdir(self._on_disk(path), 0o700)
+            self._keep(path, _node_of(member))
+        elif member.kind is Kind.FILE:
+            self._create_file(path, member)
+        elif member.kind is Kind.SYMLINK:
+            self._create_symlink(path, member)
+        elif member.kind is Kind.HARD_LINK:
+            self._create_hard_link(path, member)
+        else:
+            self._create_fifo(path, member)
+
+    def _keep(self, path: bytes, node: Node) -> None:
+        self._nodes[path] = node
+        folder, _, name = path.rpartition(b"/")
+        self._names.setdefault(folder, {})[name] = None
+
+    def _remove(self, path: bytes, spared: Container[bytes] = ()) -> bool:
+        """Remove everything at and below a path, except some paths; return whether nothing is left there."""
+        inside = [joined(path, name) for name in self._names.get(path, ())]
+        left = [each for each in inside if not self._remove(each, spared)]
+        node = self._nodes.get(path)
+        if node is None:
+            return not left
+        if left or path in spared:
+            return False
+        (os.rmdir if node.kind is Kind.DIRECTORY else os.unlink)(self._on_disk(path))
+        folder, _, name = path.rpartition(b"/")
+        del self._nodes[path]
+        del self._names[folder][name]
+        self._names.pop(path, None)
+        return True
+
+    def _create_file(self, path: bytes, member: Member) -> None:
+        node = _node_of(member)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
+        with held(os.open(self._on_disk(path), flags, 0o600)) as file_fd:
+            for chunk in member.content:
+                self._count_bytes(path, len(chunk))
+                node.size_bytes += len(chunk)
+                _write_all(file_fd, chunk)
+            os.truncate(file_fd, node.size_bytes)
+            self._set_file_attributes(file_fd, node)
+        self._keep(path, node)
+
+    def _count_entry(self, name: bytes) -> None:
+        self._total_entries += 1
+        if self._total_entries > self._bounds.entries_max:
+            raise ArchiveError(f"{shown(name)}: more than {self._bounds.entries_max} entries")
+
+    def _count_bytes(self, path: bytes, count: int) -> None:
+        self._total_bytes += count
+        if self._total_bytes > self._bounds.total_bytes_max:
+            most = self._bounds.total_bytes_max
+            raise ArchiveError(f"{shown(path)}: more than {most} bytes of files in all (images.disk_bytes_max)")
+
+    def _set_file_attributes(self, file_fd: int, node: Node) -> None:
+        if self._privileged:
+            os.fchown(file_fd, *_owners_on_disk(node))
+            os.fchmod(file_fd, node.mode)
+            if node.capability:
+                os.setxattr(file_fd, "security.capability", _capability_on_disk(node.capability))
+        else:
+            os.fchmod(file_fd, node.mode & 0o777 | 0o400)
+        os.utime(file_fd, (node.mtime_s, node.mtime_s))
+
+    def _create_symlink(self, path: bytes, member: Member) -> None:
+        if not 0 < len(member.target) <= self._bounds.path_bytes_max or b"\0" in member.target:
+            raise ArchiveError(
+                f"{shown(path)}: a symlink's target has 1 to {self._bounds.path_bytes_max} bytes and no NUL"
+            )
+        node = _node_of(member)
+        on_disk = self._on_disk(path)
+        os.symlink(node.target, on_disk)
+        if self._privileged:
+            os.chown(on_disk, *_owners_on_disk(node), follow_symlinks=False)
+        os.utime(on_disk, (node.mtime_s, node.mtime_s), follow_symlinks=False)
+        self._keep(path, node)
+
+    def _create_fifo(self, path: bytes, member: Member) -> None:
+        node = _node_of(member)
+        os.mkfifo(self._on_disk(path), 0o600)
+        self._set_attributes(path, node, node.mode & 0o777 | 0o600)
+        self._keep(path, node)
+
+    def _create_hard_link(self, path: bytes, member: Member) -> None:
+        target = self._target_of(member)
+        node = self._nodes.get(target)
+        if node is None or node.kind is Kind.DIRECTORY:
+            problem = "is a directory" if node else "is no earlier entry of the archive"
+            raise ArchiveError(f"{shown(path)}: a hard link to {shown(member.target)}, which {problem}")
+        os.link(self._on_disk(target), self._on_disk(path), follow_symlinks=False)
+        self._keep(path, node)
+
+    def _set_attributes(self, path: bytes, node: Node, unprivileged_mode: int) -> None:
+        """Of what is no link and can't be opened."""
+        on_disk = self._on_disk(path)
+        if self._privileged:
+            os.chown(on_disk, *_owners_on_disk(node), follow_symlinks=False)
+        os.chmod(on_disk, node.mode if self._privileged else unprivileged_mode)
+        os.utime(on_disk, (node.mtime_s, node.mtime_s))
+
+    def _create_mount_points(self) -> None:
+        for name, mode in MOUNT_DIRECTORIES.items():
+            path = self._behind_links(name)
+            node = self._nodes.get(path)
+            if node is None:
+                self.add(Member(path, Kind.DIRECTORY, mode))
+            elif node.kind is not Kind.DIRECTORY and (node.kind is not Kind.SYMLINK or path in NO_LINKS):
+                raise ArchiveError(
+                    f"{shown(path)}: is a {node.kind.label}; it must be a directory, containers get a mount there"
+                )
+        for name in MOUNT_FILES:
+            path = self._behind_links(name)
+            node = self._nodes.get(path)
+            if node is not None and node.kind is Kind.SYMLINK:
+                # Usual for resolv.conf, and nothing could be mounted there.
+                self._remove(path)
+                node = None
+            if node is None:
+                self.add(Member(path, Kind.FILE, 0o644))
+            elif node.kind is not Kind.FILE:
+                raise ArchiveError(f"{shown(path)}: is a {node.kind.label}; it must be a file")
+
+    def _entries(self) -> list[Entry]:
+        first_path: dict[int, bytes] = {}
+        entries = []
+        for path in sorted(self._nodes):
+            node = self._nodes[path]
+            first = first_path.setdefault(id(node), path)
+            entries.append(node.entry(path, first))
+        return entries
+
+    def _on_disk(self, path: bytes) -> bytes:
+        return self._root + b"/" + path
+
+
+def joined(folder: bytes, name: bytes) -> bytes:
+    """Return the path of what is called so in a directory, b"" for the root."""
+    return folder + b"/" + name if folder else name
+
+
+def _capability_on_disk(capability: bytes) -> bytes:
+    """Return a file capability without its "effective" flag, the lowest bit of its first byte.
+
+    With that flag, the kernel refuses to execute a program if the container lacks one of its capabilities. Debian's
+    `ping` has CAP_NET_RAW but works without it. The flag grants nothing here, because containers run with
+    no_new_privs. The image's listing keeps the original value, so digests and exports do not change.
+    """
+    return bytes([capability[0] & ~1]) + capability[1:]
+
+
+def _owners_on_disk(node: Node) -> tuple[int, int]:
+    uid, gid = (each if each <= CONTAINER_ID_MAX else NOBODY for each in (node.uid, node.gid))
+    return uid, gid
+
+
+def _write_all(file_fd: int, chunk: bytes) -> None:
+    if chunk.startswith(b"\0") and not chunk.strip(b"\0"):  # a hole, as in logs of logins by user id
+        os.lseek(file_fd, len(chunk), os.SEEK_CUR)
+        return
+    view = memoryview(chunk)
+    while view:
+        view = view[os.write(file_fd, view) :]
+
+
+@contextmanager
+def naming(name: bytes) -> Iterator[None]:
+    """Turn the operating system's refusal into one that names the entry."""
+    try:
+        yield
+    except OSError as error:
+        raise not_stored(shown(name), error) from error

@@ -1,0 +1,103 @@
+"""Reads sparse files in tars: the map of where their data belongs, in all of GNU's formats.
+
+GNU's formats, all that GNU tar writes or wrote ("Storing Sparse Files" in its manual): the map of a file's data is in
+the header and the blocks after it (type S), in pax records (0.0 and 0.1), or before the data (1.0).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+
+from node.containers.images.archive.entries import shown
+from node.containers.images.archive.tar_header import SPARSE_MAJOR, SPARSE_MAP, SPARSE_SIZES, attribute, number
+from node.containers.images.errors import ArchiveError
+
+SEGMENTS_MAX = 100_000
+_ZEROS = bytes(256 * 1024)
+
+Segment = tuple[int, int]
+"""An offset in the file, and how many bytes of data begin there."""
+NextBlock = Callable[[], bytes]
+
+
+def is_sparse(type_flag: bytes, attributes: dict[bytes, bytes]) -> bool:
+    """Whether a file's size is not that of its data in the tar."""
+    return type_flag == b"S" or SPARSE_MAP in attributes or SPARSE_MAJOR in attributes
+
+
+def size_of(block: bytes, attributes: dict[bytes, bytes], name: bytes) -> int:
+    key = next((key for key in SPARSE_SIZES if key in attributes), SPARSE_SIZES[0])
+    return attribute(attributes, key, block[483:495], name)
+
+
+def read_old_map(block: bytes, next_block: NextBlock, name: bytes) -> list[Segment]:
+    """Read the map of a header of type S, and of the blocks that continue it."""
+    fields, more = block[386:482], block[482]
+    numbers = list(_fields(fields, name))
+    while more:
+        block = next_block()
+        more = block[504]
+        numbers += _fields(block[:504], name)
+        _check_count(len(numbers) // 2, name)
+    return _pairs(numbers)
+
+
+def _fields(text: bytes, name: bytes) -> Iterator[int]:
+    for start in range(0, len(text), 24):
+        if text[start]:  # unused ones are empty
+            yield number(text[start : start + 12], "map of a sparse file", name)
+            yield number(text[start + 12 : start + 24], "map of a sparse file", name)
+
+
+def read_pax_map(attributes: dict[bytes, bytes], next_block: NextBlock, name: bytes) -> list[Segment]:
+    """Read the map from the records, or from the beginning of the data."""
+    if SPARSE_MAP in attributes:
+        words = attributes[SPARSE_MAP].split(b",")
+        _check_count(len(words) // 2, name)
+        return _pairs([_decimal(word, name) for word in words if word])
+    numbers = (_decimal(line, name) for line in _lines(next_block, name))
+    _check_count(segments := next(numbers), name)
+    return _pairs(list(islice(numbers, 2 * segments)))
+
+
+def _lines(next_block: NextBlock, name: bytes) -> Iterator[bytes]:
+    rest = b""
+    while True:
+        *lines, rest = (rest + next_block()).split(b"\n")
+        yield from lines
+        _decimal(rest or b"0", name)
+
+
+def _decimal(word: bytes, name: bytes) -> int:
+    if not word.isdigit() or len(word) > 20:
+        raise ArchiveError(f"{shown(name)}: the map of a sparse file is damaged")
+    return int(word)
+
+
+def _check_count(segments: int, name: bytes) -> None:
+    if segments > SEGMENTS_MAX:
+        raise ArchiveError(f"{shown(name)}: a sparse file in more than {SEGMENTS_MAX} pieces")
+
+
+def _pairs(numbers: Sequence[int]) -> list[Segment]:
+    return list(zip(numbers[::2], numbers[1::2], strict=False))
+
+
+def filled(
+    segments: Sequence[Segment], size_bytes: int, data: Callable[[int], Iterator[bytes]], name: bytes
+) -> Iterator[bytes]:
+    """Yield a file's content, with zeros for its holes; `data` gives the next so many bytes of the tar."""
+    at = 0
+    for offset, length in (*segments, (size_bytes, 0)):
+        if offset < at or offset + length > size_bytes:
+            raise ArchiveError(f"{shown(name)}: the map of a sparse file does not fit its size of {size_bytes} bytes")
+        yield from _zeros(offset - at)
+        yield from data(length)
+        at = offset + length
+
+
+def _zeros(count: int) -> Iterator[bytes]:
+    while count > 0:
+        yield _ZEROS[:count]
+        count -= len(_ZEROS)

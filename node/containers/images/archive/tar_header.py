@@ -1,0 +1,91 @@
+"""Parses the header fields of tars from sources that are not trusted. Pure.
+
+The format is POSIX.1-2008, pax, "ustar Interchange Format" and "pax Extended Header"; base-256 numbers are GNU's.
+"""
+
+from __future__ import annotations
+
+import re
+
+from node.containers.images.archive.canonical_tar import CONFIG_RECORD
+from node.containers.images.archive.entries import shown
+from node.containers.images.errors import ArchiveError
+
+CAPABILITY = b"SCHILY.xattr.security.capability"
+SPARSE_MAP, SPARSE_MAJOR = b"GNU.sparse.map", b"GNU.sparse.major"
+SPARSE_SIZES = (b"GNU.sparse.realsize", b"GNU.sparse.size")
+SPARSE_NAME = b"GNU.sparse.name"
+LOST = (b"SCHILY.acl.", b"SCHILY.xattr.user.", b"SCHILY.xattr.system.")
+"""How the names of attributes begin that mean something to people, and that images don't keep."""
+
+# All else is dropped while reading, so that headers cannot pile up in memory.
+_RECORDS = frozenset(
+    (
+        *(b"path", b"linkpath", b"uid", b"gid", b"mtime", b"size", CAPABILITY, CONFIG_RECORD),
+        *(SPARSE_MAP, SPARSE_MAJOR, SPARSE_NAME, *SPARSE_SIZES),
+    )
+)
+_SPARSE_PIECE = (b"GNU.sparse.offset", b"GNU.sparse.numbytes")
+_RECORD_LENGTH = re.compile(rb"([0-9]{1,8}) ")
+_PAX_NUMBER = re.compile(rb"(-?[0-9]{1,20})(?:\.([0-9]*))?")
+
+
+def checksum_matches(block: bytes) -> bool:
+    """Whether a block is a header."""
+    try:
+        expected = number(block[148:156], "checksum")
+    except ArchiveError:
+        return False
+    summed = block[:148] + b" " * 8 + block[156:]
+    # Some old tools summed signed characters.
+    return expected == sum(summed) or expected == sum(summed) - 256 * sum(byte > 127 for byte in summed)
+
+
+def number(text: bytes, field: str, name: bytes = b"") -> int:
+    """Read a number in octal digits or base 256."""
+    if text[0] in (0x80, 0xFF):
+        return int.from_bytes(bytes([text[0] & 0x7F if text[0] == 0x80 else 0xFF]) + text[1:], "big", signed=True)
+    digits = text.strip(b" \0").partition(b"\0")[0]
+    if digits.strip(b"01234567"):
+        raise ArchiveError(f"{shown(name) + ': ' if name else ''}a tar header's {field} is no number: {text!r}")
+    return int(digits or b"0", 8)
+
+
+def attribute(attributes: dict[bytes, bytes], key: bytes, text: bytes, name: bytes) -> int:
+    """Read a number from the extended header's record, or where there is none from the header's own field."""
+    value = attributes.get(key)
+    if not value:
+        return number(text, key.decode(), name)
+    match = _PAX_NUMBER.fullmatch(value)
+    if match is None:
+        raise ArchiveError(f"{shown(name)}: an extended header's {key.decode()} is no number: {value[:40]!r}")
+    # Downwards, as the whole seconds of a file's time are counted.
+    return int(match[1]) - (value.startswith(b"-") and bool((match[2] or b"").strip(b"0")))
+
+
+def name_of(block: bytes) -> bytes:
+    name = block[:100].partition(b"\0")[0]
+    prefix = block[345:500].partition(b"\0")[0]
+    # GNU's own format keeps times where POSIX has the prefix.
+    return prefix + b"/" + name if prefix and block[257:263] == b"ustar\0" else name
+
+
+def pax_records(text: bytes) -> dict[bytes, bytes]:
+    """Return those records that say something about a root file system."""
+    records: dict[bytes, bytes] = {}
+    pieces = []
+    start = 0
+    while start < len(text) and text[start]:
+        match = _RECORD_LENGTH.match(text, start)
+        end = start + int(match[1]) if match else 0
+        key, equals, value = text[match.end() : end - 1].partition(b"=") if match else (b"", b"", b"")
+        if not equals or end > len(text) or text[end - 1 : end] != b"\n":
+            raise ArchiveError("an extended tar header is damaged")
+        if key in _RECORDS:
+            records[key] = value
+        elif key.startswith(LOST):
+            records[LOST[0]] = key
+        elif key in _SPARSE_PIECE:
+            pieces.append(value)
+        start = end
+    return records | {SPARSE_MAP: b",".join(pieces)} if pieces else records

@@ -1,0 +1,192 @@
+"""Reads a tar stream front to back: ustar, pax and GNU long names, in memory that the archive cannot influence.
+
+Yields members unchecked; knows no file system. Python's tarfile is not used, because it reads extended headers of any
+length into memory, keeps every member, and older versions loop on negative sizes. Types L, K, S, V and D are GNU's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Protocol
+
+from node.containers.images.archive import sparse
+from node.containers.images.archive.canonical_tar import CONFIG_RECORD
+from node.containers.images.archive.entries import Kind, Member, shown
+from node.containers.images.archive.tar_header import (
+    CAPABILITY,
+    LOST,
+    SPARSE_NAME,
+    attribute,
+    checksum_matches,
+    name_of,
+    number,
+    pax_records,
+)
+from node.containers.images.errors import ArchiveError
+
+BLOCK_BYTES = 512
+CHUNK_BYTES = 256 * 1024
+EXTENDED_HEADER_BYTES_MAX = 1024 * 1024
+EXTENDED_HEADERS_IN_A_ROW_MAX = 16
+
+VOLUME_LABEL, LISTED_DIRECTORY = b"V", b"D"
+"""What `tar --label` begins with; a directory of `tar --listed-incremental`, with the names that are in it as data."""
+
+_KINDS = {
+    b"0": Kind.FILE,
+    b"\0": Kind.FILE,
+    b"7": Kind.FILE,
+    b"S": Kind.FILE,
+    b"1": Kind.HARD_LINK,
+    b"2": Kind.SYMLINK,
+    b"3": Kind.CHARACTER_DEVICE,
+    b"4": Kind.BLOCK_DEVICE,
+    b"5": Kind.DIRECTORY,
+    LISTED_DIRECTORY: Kind.DIRECTORY,
+    b"6": Kind.FIFO,
+}
+
+
+class ByteSource(Protocol):
+    """What a tar is read from: fewer bytes than asked only at the end."""
+
+    def read(self, size: int, /) -> bytes:
+        """Return the next `size` bytes."""
+        ...
+
+
+class TarReader:
+    """One pass over one archive. Without an end mark it may be truncated, which only its digest can rule out."""
+
+    def __init__(self, source: ByteSource, *, needs_end_mark: bool = True) -> None:
+        self._source = source
+        self._needs_end_mark = needs_end_mark
+        self._unread_bytes = 0  # of the present member, padding included
+        self._first = True
+        self._global: dict[bytes, bytes] = {}
+
+    @property
+    def config(self) -> bytes:
+        """The image configuration of a canonical tar, b"" if there is none; complete once all members are read."""
+        return self._global.get(CONFIG_RECORD, b"")
+
+    def members(self) -> Iterator[Member]:
+        """Yield every member; its content must be read, if at all, before the next one is asked for."""
+        while (block := self._next_header()) is not None:
+            attributes: dict[bytes, bytes] = {}
+            for _ in range(EXTENDED_HEADERS_IN_A_ROW_MAX):
+                if block[156:157] not in (b"x", b"X", b"g", b"L", b"K"):
+                    break
+                self._read_extended(block, attributes)
+                next_block = self._next_header()
+                if next_block is None:
+                    raise ArchiveError("the tar ends after an extended header: it is damaged")
+                block = next_block
+            else:
+                raise ArchiveError(f"more than {EXTENDED_HEADERS_IN_A_ROW_MAX} extended headers in a row in the tar")
+            if block[156:157] != VOLUME_LABEL:
+                yield self._member(block, self._global | attributes)
+        self._read_to_end()
+
+    def _next_header(self) -> bytes | None:
+        self._skip(self._unread_bytes)
+        self._unread_bytes = 0
+        block = self._source.read(BLOCK_BYTES)
+        if not block.strip(b"\0") and (len(block) == BLOCK_BYTES or not (block or self._needs_end_mark)):
+            return None
+        if len(block) < BLOCK_BYTES and not self._first:
+            raise ArchiveError("the tar ends without its end mark: it is truncated")
+        if len(block) < BLOCK_BYTES or not checksum_matches(block):
+            place = "this is no tar archive" if self._first else "a header's checksum is wrong: the tar is damaged"
+            raise ArchiveError(f"{place} (plain or compressed with gzip, bzip2, xz or zstd is taken)")
+        self._first = False
+        return block
+
+    def _read_extended(self, block: bytes, attributes: dict[bytes, bytes]) -> None:
+        size_bytes = number(block[124:136], "size")
+        if size_bytes > EXTENDED_HEADER_BYTES_MAX:
+            raise ArchiveError(
+                f"an extended tar header of {size_bytes} bytes; at most {EXTENDED_HEADER_BYTES_MAX} are taken"
+            )
+        text = self._read_exactly(size_bytes)
+        self._unread_bytes = -size_bytes % BLOCK_BYTES
+        kind = block[156:157]
+        if kind == b"L":
+            attributes[b"path"] = text.rstrip(b"\0")
+        elif kind == b"K":
+            attributes[b"linkpath"] = text.rstrip(b"\0")
+        else:
+            (self._global if kind == b"g" else attributes).update(pax_records(text))
+
+    def _member(self, block: bytes, attributes: dict[bytes, bytes]) -> Member:
+        name = attributes.get(SPARSE_NAME) or attributes.get(b"path") or name_of(block)
+        kind = _KINDS.get(block[156:157])
+        if kind is None:
+            raise ArchiveError(f"{shown(name)}: is of tar type {block[156:157]!r}, which is not taken")
+        if kind is Kind.FILE and name.endswith(b"/"):
+            kind = Kind.DIRECTORY  # how tar said it before there was a type for it
+        member = Member(
+            name=name,
+            kind=kind,
+            mode=number(block[100:108], "mode", name) & 0o7777,
+            uid=attribute(attributes, b"uid", block[108:116], name),
+            gid=attribute(attributes, b"gid", block[116:124], name),
+            mtime_s=attribute(attributes, b"mtime", block[136:148], name),
+            target=attributes.get(b"linkpath") or block[157:257].partition(b"\0")[0],
+            capability=attributes.get(CAPABILITY, b""),
+            is_curtailed=LOST[0] in attributes,
+        )
+        if kind is Kind.FILE:
+            self._begin_file(member, block, attributes)
+        elif block[156:157] == LISTED_DIRECTORY:
+            size_bytes = number(block[124:136], "size", name)
+            self._unread_bytes = size_bytes + -size_bytes % BLOCK_BYTES
+        elif kind in (Kind.CHARACTER_DEVICE, Kind.BLOCK_DEVICE):
+            member.device = (number(block[329:337], "device"), number(block[337:345], "device"))
+        return member
+
+    def _begin_file(self, member: Member, block: bytes, attributes: dict[bytes, bytes]) -> None:
+        name = member.name
+        data_bytes = attribute(attributes, b"size", block[124:136], name)
+        if data_bytes < 0:
+            raise ArchiveError(f"{shown(name)}: a negative size in the tar header")
+        if not sparse.is_sparse(block[156:157], attributes):
+            self._unread_bytes = data_bytes + -data_bytes % BLOCK_BYTES
+            member.size_bytes, member.content = data_bytes, self._content(data_bytes)
+            return
+        if block[156:157] == b"S":
+            segments = sparse.read_old_map(block, lambda: self._read_exactly(BLOCK_BYTES), name)
+            self._unread_bytes = data_bytes + -data_bytes % BLOCK_BYTES
+        else:
+            self._unread_bytes = data_bytes + -data_bytes % BLOCK_BYTES
+            segments = sparse.read_pax_map(attributes, self._next_data_block, name)
+        member.size_bytes = sparse.size_of(block, attributes, name)
+        member.content = sparse.filled(segments, member.size_bytes, self._content, name)
+
+    def _next_data_block(self) -> bytes:
+        if self._unread_bytes < BLOCK_BYTES:
+            raise ArchiveError("the map of a sparse file does not end: the tar is damaged")
+        self._unread_bytes -= BLOCK_BYTES
+        return self._read_exactly(BLOCK_BYTES)
+
+    def _content(self, size_bytes: int) -> Iterator[bytes]:
+        while size_bytes > 0:
+            chunk = self._read_exactly(min(size_bytes, CHUNK_BYTES))
+            size_bytes -= len(chunk)
+            self._unread_bytes -= len(chunk)
+            yield chunk
+
+    def _skip(self, size_bytes: int) -> None:
+        while size_bytes > 0:
+            size_bytes -= len(self._read_exactly(min(size_bytes, CHUNK_BYTES)))
+
+    def _read_to_end(self) -> None:
+        # A compressed archive carries its checksum behind what the tar needs.
+        while self._source.read(CHUNK_BYTES):
+            pass
+
+    def _read_exactly(self, size_bytes: int) -> bytes:
+        content = self._source.read(size_bytes)
+        if len(content) < size_bytes:
+            raise ArchiveError("the tar ends in the middle of an entry: it is truncated")
+        return content

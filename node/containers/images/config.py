@@ -1,0 +1,118 @@
+"""The run configuration of an image: command, environment, user, working directory. Pure.
+
+Travels with the content, in a record of the canonical tar, so that it counts for the digest and reaches every node.
+The fields are those of the OCI image specification ("config" of an image configuration) that say what runs; ports,
+volumes and labels are the job's business here.
+
+An image's HEALTHCHECK is kept among its variables, where every release passes it on: they refuse further fields.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from node.containers.images.errors import ArchiveError
+from scheduler.model.errors import InvalidSpec
+from scheduler.model.spec import health
+from scheduler.model.spec.health import Health
+from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
+from scheduler.model.spec.security import USER_PATTERN
+
+CONFIG_BYTES_MAX = 64 * 1024
+WORDS_MAX = 1_000
+HEALTHCHECK = "FOFOCA_HEALTHCHECK"
+
+_WORKDIR = re.compile(r"/[^\0\n]{0,1023}")
+
+
+class ImageConfig(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """Defaults of a job on this image; every field may be empty."""
+
+    entrypoint: tuple[str, ...] = ()
+    cmd: tuple[str, ...] = ()
+    env: tuple[tuple[str, str], ...] = ()
+    user: str = ""
+    """A name or number, with a group after a colon or without."""
+    workdir: str = ""
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        return self.entrypoint + self.cmd
+
+    @property
+    def variables(self) -> tuple[tuple[str, str], ...]:
+        """Those that its programs get."""
+        return tuple(each for each in self.env if each[0] != HEALTHCHECK)
+
+    @property
+    def health(self) -> Health | None:
+        """Its own check."""
+        written = dict(self.env).get(HEALTHCHECK)
+        return None if written is None else msgspec.json.decode(written, type=Health)
+
+    def with_health(self, check: Health | None) -> ImageConfig:
+        own = ((HEALTHCHECK, msgspec.json.encode(check).decode()),) if check is not None else ()
+        return msgspec.structs.replace(self, env=self.variables + own)
+
+    def __bool__(self) -> bool:
+        return self != EMPTY
+
+
+EMPTY = ImageConfig()
+_decode = msgspec.json.Decoder(ImageConfig).decode
+
+
+def encode(config: ImageConfig) -> bytes:
+    """Return the one form that is part of the digest; b"" for a configuration that says nothing."""
+    return msgspec.json.encode(config) if config else b""
+
+
+def decode(text: bytes) -> ImageConfig:
+    """Read and check what `encode` wrote; raises ArchiveError."""
+    if not text:
+        return EMPTY
+    try:
+        return checked(_decode(text))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ArchiveError(f"the image's configuration in the tar is damaged: {error}") from None
+
+
+def checked(config: ImageConfig) -> ImageConfig:
+    """Return the configuration unchanged; raises ArchiveError for what no container could be given."""
+    for word in config.command:
+        _require("\0" not in word and _encodable(word), "command", word, "words without NUL")
+    _require(len(config.command) <= WORDS_MAX, "command", f"{len(config.command)} words", f"at most {WORDS_MAX}")
+    for name, value in config.env:
+        _require(VARIABLE.fullmatch(name) and _encodable(name), "env", name, VARIABLE_EXPECTED)
+        _require("\0" not in value and _encodable(value), "env", name, "a value without NUL")
+    _require(not config.user or USER_PATTERN.fullmatch(config.user), "user", config.user, "USER or USER:GROUP")
+    good = _WORKDIR.fullmatch(config.workdir) and ".." not in config.workdir.split("/") and _encodable(config.workdir)
+    _require(not config.workdir or good, "workdir", config.workdir, "an absolute path without '..'")
+    _check_health(config)
+    size = len(encode(config))
+    _require(size <= CONFIG_BYTES_MAX, "size", f"{size} bytes", f"at most {CONFIG_BYTES_MAX} bytes in all")
+    return config
+
+
+def _check_health(config: ImageConfig) -> None:
+    try:
+        if (own := config.health) is not None:
+            health.check(own)
+            _require(own.command, "HEALTHCHECK", "no command", "a command")
+    except (msgspec.DecodeError, InvalidSpec) as error:
+        raise ArchiveError(f"the image's configuration: HEALTHCHECK: {error}") from None
+
+
+def _encodable(text: str) -> bool:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def _require(holds: object, field: str, value: str, expected: str) -> None:
+    if not holds:
+        raise ArchiveError(f"the image's configuration: {field} is {value[:80]!r}; expected {expected}")

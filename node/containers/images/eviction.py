@@ -1,0 +1,126 @@
+"""Counts the users of each image, and removes unused images when others need the room, the longest unused first.
+
+Owns the counts of use and the bound on all images' files. Images go in the order of least recent use, and `expendable`
+says which ones the cluster still needs. Knows neither names nor disks.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+
+import msgspec
+import trio
+
+from node.containers.images.errors import NoSpace
+
+MARK_S = 1.0
+
+
+class UnusedImage(msgspec.Struct, frozen=True):
+    """A stored image that nobody uses now."""
+
+    digest: str
+    size_bytes: int
+    last_used_unix_s: float
+    fetched: bool
+
+
+class UseCounts:
+    """Counts of use by digest and user. `mark` is called when a use begins or ends, at most once a second for an image,
+    because many short containers may share one."""
+
+    def __init__(self, mark: Callable[[str], None]) -> None:
+        self._mark = mark
+        self._users: dict[str, Counter[str]] = {}
+        self._last_unix_s: dict[str, float] = {}
+        self._marked = ("", 0.0)
+
+    def __contains__(self, digest: object) -> bool:
+        return digest in self._users
+
+    def begin(self, digest: str, user: str) -> None:
+        self._users.setdefault(digest, Counter())[user] += 1
+        self.touch(digest)
+
+    def end(self, digest: str, user: str) -> None:
+        users = self._users.get(digest, Counter())
+        assert users[user] > 0, f"{digest} is released more often than acquired"
+        users[user] -= 1
+        if not users[user]:
+            del users[user]
+        if not users:
+            del self._users[digest]
+        self.touch(digest)
+
+    def touch(self, digest: str) -> None:
+        now_unix_s = self._last_unix_s[digest] = time.time()
+        told, told_unix_s = self._marked
+        if digest != told or not 0 <= now_unix_s - told_unix_s < MARK_S:
+            self._marked = digest, now_unix_s
+            self._mark(digest)
+
+    def remember(self, digest: str, last_unix_s: float) -> None:
+        self._last_unix_s[digest] = last_unix_s
+
+    def forget(self, digest: str) -> None:
+        self._last_unix_s.pop(digest, None)
+
+    def users(self, digest: str) -> list[str]:
+        return sorted(self._users.get(digest, ()))
+
+    def last_unix_s(self, digest: str) -> float:
+        """Return when somebody last began or ended to use it, or when it came; 0 for what is gone by now."""
+        return self._last_unix_s.get(digest, 0.0)
+
+
+async def _never(digest: str) -> bool:
+    return False
+
+
+class ImageSpace:
+    """The bound on all images' files. `idle` lists what nobody uses, longest unused first; `remove` removes one."""
+
+    def __init__(
+        self,
+        bytes_max: int,
+        stored_bytes: Callable[[], int],
+        idle: Callable[[], Sequence[UnusedImage]],
+        remove: Callable[[str], Awaitable[bool]],
+    ) -> None:
+        self._bytes_max = bytes_max
+        self._stored_bytes = stored_bytes
+        self._idle = idle
+        self._remove = remove
+        self._expected_bytes = 0
+        self._making = trio.Lock()
+        self.expendable: Callable[[str], Awaitable[bool]] = _never
+
+    @asynccontextmanager
+    async def reserve(self, size_bytes: int) -> AsyncGenerator[None, None]:
+        """Keep room for an image that is about to be stored; raises NoSpace where there is none to be made."""
+        async with self._making:
+            if size_bytes:
+                await self._make(size_bytes)
+            self._expected_bytes += size_bytes
+        try:
+            yield
+        finally:
+            self._expected_bytes -= size_bytes
+
+    async def _make(self, size_bytes: int) -> None:
+        for idle in self._idle():
+            if self._fits(size_bytes):
+                return
+            if await self.expendable(idle.digest):
+                await self._remove(idle.digest)
+        if not self._fits(size_bytes):
+            raise NoSpace(
+                f"no room for an image of {size_bytes} bytes: {self._stored_bytes()} of {self._bytes_max} bytes"
+                " (images.disk_bytes_max) hold images that are used, or that no other node has"
+            )
+
+    def _fits(self, size_bytes: int) -> bool:
+        return self._stored_bytes() + self._expected_bytes + size_bytes <= self._bytes_max

@@ -1,0 +1,390 @@
+"""Shares images between nodes: resolves names, finds a node that has the content, and fetches it.
+
+A name given on one node is told to all others at once and again to every node that appears, so that a job may name it
+anywhere; the content travels only when a container needs it, checked by its digest (node/containers/images/store.py).
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import ExitStack, aclosing, suppress
+from dataclasses import replace
+from functools import partial
+from itertools import cycle
+from pathlib import Path
+
+import msgspec
+
+from node.base import logs
+from node.base.config.sections import ImagesSection
+from node.base.errors import Busy, NotFound, PeerError, UnknownImage
+from node.containers.images.build import BuildRequest
+from node.containers.images.config import EMPTY
+from node.containers.images.errors import FetchInterrupted, ImageError, ImageOutOfReach
+from node.containers.images.eviction import UnusedImage
+from node.containers.images.garbage_collection import ImageGarbageCollector
+from node.containers.images.names import ImageNames, NamedImage
+from node.containers.images.reference import (
+    ImageName,
+    is_digest,
+    join_stack,
+    origin_of,
+    parse_image_name,
+    split_pin,
+    split_stack,
+)
+from node.containers.images.registry.client import RegistryClient
+from node.containers.images.registry.cluster_pulls import ClusterPulls, pull_key
+from node.containers.images.registry.errors import RegistryRefused
+from node.containers.images.stack import ImageStack
+from node.containers.images.store import Image, ImageStore
+from node.peers.rpc import Peers, of_all
+from node.peers.shared_map import MapExchange
+from scheduler.model.formatting import did_you_mean
+from scheduler.placement.image_locality import encode as holdings
+
+TELL_TIMEOUT_S = 2.0
+READ_TIMEOUT_S = 60.0
+READ_BYTES_MAX = 4 << 20
+
+log = logs.get("images")
+
+
+class _Read(msgspec.Struct, frozen=True, array_like=True):
+    digest: str
+    offset: int
+    bytes_max: int
+
+
+_decode_read = msgspec.msgpack.Decoder(_Read).decode
+
+
+class ImageExchange:
+    """The images of the cluster as one node sees them. `alive` names the other nodes that can be asked."""
+
+    def __init__(
+        self,
+        store: ImageStore,
+        names: ImageNames,
+        peers: Peers,
+        alive: Callable[[], Sequence[str]],
+        settings: ImagesSection | None = None,
+        client: RegistryClient | None = None,
+    ) -> None:
+        """`client`: what reads from registries; without it nothing comes from any."""
+        self.store = store
+        self._names = names
+        self._peers = peers
+        self._alive = alive
+        self._sources: dict[str, str] = {}
+        self.settings = settings or ImagesSection()
+        self.upkeep = ImageGarbageCollector(store, names, self._holders, self._can_pull, self.settings.unnamed_keep_s)
+        self.pulls = ClusterPulls(store, client, peers, alive, self._name_pulled) if client is not None else None
+        self._others = MapExchange(names, "image.names", peers, alive, self._heard)
+        self.tell = self._others.tell
+        """Exchanges names with a node that appeared."""
+        peers.register("image.has", self._on_has)
+        peers.register("image.read", self._on_read)
+
+    def announce(self, publish: Callable[[bytes], None]) -> None:
+
+        def changed() -> None:
+            here = sorted(self.store.images(), key=lambda image: -image.last_used_unix_s)
+            known_as = ((image.digest, *self.store.facts(image.digest).pulled) for image in here)
+            publish(holdings(digest for digests in known_as for digest in digests))
+
+        self.store.changed = changed
+        changed()
+
+    # --- names
+
+    async def digest_of(self, reference: str) -> str:
+        """Return what a user's image reference means now, in digests; UnknownImage when no node knows it."""
+        try:
+            parts = split_stack(reference)
+        except ImageError as error:
+            raise UnknownImage(reference, str(error)) from None
+        return join_stack([await self._digest_of(part) for part in parts])
+
+    async def _digest_of(self, reference: str) -> str:
+        if is_digest(reference):
+            if self.store.resolve(reference) is None and not await self._holders(reference):
+                raise UnknownImage(reference, "no node that answers has it")
+            return reference
+        try:
+            written, pinned = split_pin(reference)
+            name = parse_image_name(written)
+        except ImageError as error:
+            raise UnknownImage(reference, str(error)) from None
+        if pinned:
+            return await self._pinned(reference, name, pinned)
+        if self._names.find(str(name)) is None:
+            await self._others.tell_all()
+        known = self._names.find(str(name))
+        if known is not None and not known.registry_digest:
+            return known.digest
+        return await self._at_registry(name, known)
+
+    async def _pinned(self, reference: str, name: ImageName, digest: str) -> str:
+        """Return what NAME@DIGEST means: content that is here, or what a registry has under that digest."""
+        if self.store.resolve(digest) is not None or await self._holders(digest):
+            return digest
+        if self.pulls is None or not self.pulls.is_allowed(name.name):
+            raise UnknownImage(reference, self._not_allowed(name))
+        return f"{name}@{digest}" if ":" in reference.partition("@")[0].rpartition("/")[2] else f"{name.name}@{digest}"
+
+    async def _at_registry(self, name: ImageName, known: NamedImage | None) -> str:
+        """Return what a tag means at its registry now; where that does not answer, what it meant the last time."""
+        last = f"{name}@{known.registry_digest}" if known is not None else ""
+        if self.pulls is None or not self.pulls.is_allowed(name.name):
+            if last:
+                return last
+            raise UnknownImage(str(name), self._not_allowed(name))
+        try:
+            return await self.pulls.pin(name.name, name.tag)
+        except RegistryRefused as error:
+            raise UnknownImage(str(name), str(error)) from None
+        except FetchInterrupted as error:
+            if not last:
+                raise
+            log.warning("a registry does not answer, so its image is the one that is known", why=str(error))
+            return last
+
+    def _not_allowed(self, name: ImageName) -> str:
+        host = origin_of(name.name).host
+        how = f"which {host} is not (`fofoca registry allow {host}`)"
+        close = did_you_mean(str(name), (entry.name for entry in self._names.entries() if entry.digest))
+        return f"expected one that `fofoca image ls` shows, or of a registry that is allowed, {how}{close}"
+
+    def stop_signal(self, digests: str) -> str:
+        """Return what asks the command of such a stack to end, "" if none of its images said so, as far as is known."""
+        return next(filter(None, map(self._names.stop_signal, split_stack(digests))), "")
+
+    # --- what the API shows
+
+    def list(self) -> Sequence[Image]:
+        """Return the images whose content is on this node, or on its way here: once for each name in the cluster."""
+        here = {image.digest: image for image in self.store.images()}
+        coming = {digest: _coming(digest, *progress) for digest, progress in self.store.fetching().items()}
+        names = self._names.by_digest()
+        named = [
+            replace(_named(image, name), stop_signal=self._names.stop_signal(digest))
+            for digest, image in (coming | here).items()
+            for name in names.get(digest, [""])
+        ]
+        return sorted(named, key=lambda image: (not image.name, image.name, image.tag, image.digest))
+
+    async def put(self, name: str, tag: str, tar: AsyncIterator[bytes]) -> Image:
+        """Import a root file system's tar and tell all nodes its name; raises ImageError with nothing stored."""
+        self._names.require_room(f"{name}:{tag}")
+        image = await self.store.import_tar(f"{name}:{tag}", tar)
+        await self._give(f"{image.name}:{image.tag}", image.digest, image.size_bytes, image.stop_signal)
+        return image
+
+    async def build(self, name: str, tag: str, order: BuildRequest) -> AsyncGenerator[str | Image, None]:
+        """Build an image on this node and tell all nodes its name; yield what is done meanwhile, then the image."""
+        self._names.require_room(f"{name}:{tag}")
+        async with aclosing(self.store.build(f"{name}:{tag}", order, self.settings)) as steps:
+            async for step in steps:
+                if isinstance(step, Image):
+                    await self._give(f"{name}:{tag}", step.digest, step.size_bytes)
+                yield step
+
+    async def prune(self, unused_for_s: float, dry_run: bool) -> Sequence[UnusedImage]:
+        """Remove images here that were unused for this time and that the cluster can do without; return them."""
+        return await self.upkeep.prune(unused_for_s, dry_run)
+
+    def outdated_names(self, keep_last: int) -> Sequence[str]:
+        """Return of every NAME all but its `keep_last` newest tags."""
+        tags: dict[str, list[NamedImage]] = {}
+        for entry in self._names.entries():
+            if entry.digest:
+                tags.setdefault(parse_image_name(entry.name).name, []).append(entry)
+        ordered = (sorted(entries, key=lambda entry: -entry.version) for entries in tags.values())
+        return sorted(entry.name for entries in ordered for entry in entries[keep_last:])
+
+    async def remove(self, name: str, tag: str) -> None:
+        """Remove a name everywhere, and the content from this node; ImageInUse while containers need it here."""
+        reference = f"{name}:{tag}"
+        digest = self._names.digest(reference)
+        if self.store.resolve(reference) is not None:
+            await self.store.remove(reference)
+        elif digest is None:
+            raise NotFound(f"image {reference}: there is none of that name")
+        await self._give(reference, "", 0)
+        await self._let_go(reference, digest)
+
+    async def export(self, name: str, tag: str) -> AsyncIterator[bytes]:
+        """Return an image's canonical tar, fetched from another node first if it is not here; NotFound."""
+        digest = self._names.digest(f"{name}:{tag}")
+        if digest is None:
+            raise NotFound(f"image {name}:{tag}: there is none of that name")
+        await self.ensure(digest)
+        return self.store.export(digest)
+
+    # --- content
+
+    async def content_of(self, image: str) -> str:
+        """Return the digest of a job's image, which is here then: fetched from another node, or pulled; ImageError."""
+        if "@" not in image:
+            await self.ensure(image)
+            return image
+        key = pull_key(image)
+        while (here := self.store.pulled(key)) is None:
+            if self.pulls is None:
+                raise ImageError(f"image {image}: this node pulls nothing from registries")
+            pulled = await self.pulls.wait_for(image)
+            await self.ensure(pulled.digest)
+            await self.store.mark_pulled(pulled.digest, key, pulled.stop_signal)
+        return here.digest
+
+    async def ensure(self, digest: str) -> Path:
+        """Return the image's root file system on this node, fetched from another if need be; ImageError."""
+        if self.store.resolve(digest) is None:
+            holders = await self._holders(digest)
+            if not holders:
+                raise ImageOutOfReach(digest)
+            log.info("fetching an image", digest=digest, sources=" ".join(holders))
+            nodes = list(holders)
+            random.shuffle(nodes)  # so that not all fetch from the same one
+            stream = partial(self._stream, cycle(nodes), digest)
+            try:
+                await self.store.fetch(digest, stream, size_bytes=max(holders.values()))
+            finally:
+                self._sources.pop(digest, None)
+        return self.store.rootfs(digest)
+
+    async def acquire(self, images: Sequence[str], user: str) -> tuple[str, ...]:
+        """Fetch the images that are missing here, and hold all of them for a user, who has to release each; return
+        their digests.
+
+        Raises ImageError, and none is held.
+        """
+        held = []
+        with ExitStack() as undo:
+            for image in images:
+                digest = await self.content_of(image)
+                while self.store.resolve(digest) is None:
+                    digest = await self.content_of(image)
+                self.store.acquire(digest, user)
+                undo.callback(self.store.release, digest, user)
+                held.append(digest)
+            undo.pop_all()
+        return tuple(held)
+
+    def fetch_progress(self, digest: str, name: str) -> str:
+        if "@" in digest:
+            return self.pulls.progress(digest) if self.pulls is not None else ""
+        progress = self.store.fetching().get(digest)
+        if progress is None:
+            return ""
+        source = self._sources.get(digest)
+        percent = _coming(digest, *progress).percent
+        return f"fetching image {name}{f' from {source}' if source else ''}{f': {percent} %' if progress[1] else ''}"
+
+    def has(self, images: Sequence[str]) -> bool:
+        return all(self._here(each) for each in images)
+
+    def _here(self, image: str) -> Image | None:
+        return self.store.pulled(pull_key(image)) if "@" in image else self.store.resolve(image)
+
+    def hold(self, images: Sequence[str], user: str) -> tuple[str, ...]:
+        """Hold those of these images that are here for a user; return their digests."""
+        here = tuple(image.digest for image in map(self._here, images) if image is not None)
+        for digest in here:
+            self.store.acquire(digest, user)
+        return here
+
+    def stack(self, digests: Sequence[str]) -> ImageStack:
+        """Return the root file systems of images that are here, and how the topmost that says so is run."""
+        configs = [self.store.facts(digest).config for digest in digests]
+        return ImageStack(
+            tuple(self.store.rootfs(digest) for digest in digests),
+            next((config for config in configs if config), EMPTY),
+            next(filter(None, (self.store.facts(digest).stop_signal for digest in digests)), ""),
+        )
+
+    async def _stream(self, holders: Iterator[str], digest: str, offset: int) -> AsyncIterator[bytes]:
+        """Yield the canonical tar from an offset on; each try is with the next holder."""
+        holder = self._sources[digest] = next(holders)
+        while True:
+            read = _Read(digest, offset, READ_BYTES_MAX)
+            try:
+                chunk = await self._peers.call(holder, "image.read", msgspec.msgpack.encode(read), READ_TIMEOUT_S)
+            except (PeerError, Busy) as error:
+                raise FetchInterrupted(str(error)) from error
+            if not chunk:
+                return
+            offset += len(chunk)
+            yield chunk
+
+    async def _holders(self, digest: str) -> dict[str, int]:
+        """Return the other nodes that have it, as far as they answer, each with its size there."""
+
+        async def ask(node: str) -> int:
+            with suppress(PeerError, Busy, ValueError):
+                return int(await self._ask(node, "image.has", digest.encode()) or 0)
+            return 0
+
+        return {node: size for node, size in (await of_all(self._alive(), ask)).items() if size}
+
+    def _can_pull(self, digest: str) -> bool:
+        """Whether a registry that is allowed has the content, as far as is known."""
+        names = [entry.name for entry in self._names.entries() if entry.digest == digest and entry.registry_digest]
+        return self.pulls is not None and any(self.pulls.is_allowed(parse_image_name(each).name) for each in names)
+
+    # --- the wire
+
+    async def _give(self, name: str, digest: str, size_bytes: int, stop_signal: str = "", pulled: str = "") -> None:
+        entry = NamedImage(name, digest, 0, size_bytes, stop_signal, pulled)
+        await self._others.tell_all(await self._names.give(entry, for_now=not digest))  # a full disk needs removals
+
+    async def _name_pulled(self, image: Image, name: str, registry_digest: str) -> None:
+        await self._give(name, image.digest, image.size_bytes, image.stop_signal, registry_digest)
+
+    async def _heard(self, former: NamedImage | None, entry: NamedImage) -> None:
+        """Another node named an image. Other content that it meant here stays, as waiting jobs may need it."""
+        if not entry.digest:
+            await self._let_go(entry.name, former.digest if former else None)
+            return
+        local = self.store.resolve(entry.name)
+        if local is not None and local.digest != self._names.digest(entry.name):
+            await self.store.forget_name(entry.name)
+
+    async def _let_go(self, name: str, digest: str | None) -> None:
+        """Remove the content of a removed name. Content whose name only moved stays, as waiting jobs may need it."""
+        try:
+            if self.store.resolve(name) is not None:
+                await self.store.remove(name)
+            if digest and self.store.resolve(digest) is not None and not self._names.is_named(digest):
+                await self.store.remove(digest)
+        except ImageError as error:
+            log.info("a removed image is kept while it is in use", image=name, why=str(error))
+
+    async def _on_has(self, sender: str, payload: bytes) -> bytes:
+        image = self.store.resolve(payload.decode(errors="replace"))
+        return b"%d" % image.size_bytes if image is not None else b""
+
+    async def _on_read(self, sender: str, payload: bytes) -> bytes:
+        read = _decode_read(payload)
+        data, bytes_max = bytearray(), min(max(read.bytes_max, 0), READ_BYTES_MAX)
+        async with aclosing(self.store.export(read.digest, read.offset)) as pieces:
+            async for piece in pieces:
+                data += piece
+                if len(data) >= bytes_max:
+                    break
+        return bytes(data[:bytes_max])
+
+    async def _ask(self, node: str, method: str, payload: bytes) -> bytes:
+        return await self._peers.call(node, method, payload, TELL_TIMEOUT_S)
+
+
+def _named(image: Image, name: str) -> Image:
+    named = parse_image_name(name) if name else None
+    return replace(image, name=named.name if named else "", tag=named.tag if named else "")
+
+
+def _coming(digest: str, here_bytes: int, total_bytes: int) -> Image:
+    percent = min(99, 100 * here_bytes // total_bytes) if total_bytes else 0
+    return Image("", "", digest, total_bytes, 0, percent=percent)

@@ -1,0 +1,103 @@
+"""Maps image names to digests, the same on all nodes (shared_map.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+
+from node.base.notation.signal_names import signal_name
+from node.containers.images.errors import ImageError
+from node.containers.images.reference import is_digest, parse_image_name
+from node.peers.shared_map import VERSION_MAX, SharedMap
+
+NAMES_MAX = 10_000
+
+
+class NamedImage(msgspec.Struct, frozen=True, array_like=True):
+    """One name's newest meaning; an empty digest says that the name was removed."""
+
+    name: str
+    digest: str
+    version: int
+    size_bytes: int = 0
+    stop_signal: str = ""
+    """What asks its command to end: the image said so, but it is no part of the digest."""
+    registry_digest: str = ""
+    """What the image's registry has for it; "" for one that was imported or built."""
+
+
+def _rank(entry: NamedImage) -> tuple[int, object]:
+    # The newer fields last: a node that does not know them passes entries on without.
+    return entry.version, (entry.digest, entry.stop_signal, entry.registry_digest)
+
+
+def _sound(entry: NamedImage) -> NamedImage | None:
+    """Return what a node says, under the image's usual name; None for what none would: errors must not spread."""
+    try:
+        name = str(parse_image_name(entry.name))
+    except ImageError:
+        return None
+    digests = all(not each or is_digest(each) for each in (entry.digest, entry.registry_digest))
+    known = digests and signal_name(entry.stop_signal) == entry.stop_signal
+    tagged = ":" in entry.name.rpartition("/")[2]
+    good = tagged and known and 0 <= entry.version <= VERSION_MAX
+    return msgspec.structs.replace(entry, name=name) if good else None
+
+
+_decode = msgspec.msgpack.Decoder(list[NamedImage]).decode
+
+
+def decode(data: bytes) -> list[NamedImage]:
+    """Read what `encode` wrote, less what no node would say; ValueError for anything else."""
+    return [sound for entry in _decode(data) if (sound := _sound(entry)) is not None]
+
+
+class ImageNames(SharedMap[NamedImage]):
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, decode, lambda entry: entry.name, _rank)
+
+    def digest(self, name: str) -> str | None:
+        entry = self.find(name)
+        return entry.digest if entry else None
+
+    def find(self, name: str) -> NamedImage | None:
+        entry = self._entries.get(name)
+        return entry if entry is not None and entry.digest else None
+
+    def stop_signal(self, digest: str) -> str:
+        """Return what asks the command of this content to end, "" if its image did not say."""
+        return next((entry.stop_signal for entry in self._entries.values() if entry.digest == digest), "")
+
+    def by_digest(self) -> dict[str, list[str]]:
+        names: dict[str, list[str]] = {}
+        for entry in sorted(self._entries.values(), key=lambda entry: entry.name):
+            if entry.digest:
+                names.setdefault(entry.digest, []).append(entry.name)
+        return names
+
+    def is_named(self, digest: str) -> bool:
+        return any(entry.digest == digest for entry in self._entries.values())
+
+    def merge(self, entries: Iterable[NamedImage]) -> list[NamedImage]:
+        """Take over what is newer; return those entries.
+
+        Beyond the bound removed names are forgotten, then those of registries, which know them. Others never are.
+        """
+        newer = super().merge(entries)
+        if (surplus := len(self._entries) - NAMES_MAX) > 0:
+            known = sorted(self._entries.values(), key=lambda entry: (entry.digest != "", entry.version))
+            for entry in [each for each in known if not each.digest or each.registry_digest][:surplus]:
+                del self._entries[entry.name]
+        return newer
+
+    def require_room(self, name: str) -> None:
+        """Raise ImageError for a name too many."""
+        if (
+            self.find(name) is None
+            and sum(not each.registry_digest for each in self.entries() if each.digest) >= NAMES_MAX
+        ):
+            raise ImageError(
+                f"image {name}: the cluster has {NAMES_MAX} names of images; remove some first (`fofoca image rm`)"
+            )

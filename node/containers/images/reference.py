@@ -1,0 +1,115 @@
+"""Parses image references: NAME, NAME:TAG, NAME[:TAG]@sha256:DIGEST, sha256:DIGEST, or a stack of several. Pure.
+
+Names are docker's: one may begin with a registry and its port, as in registry.example:5000/team/app:1.2, and
+docker.io/library/busybox is busybox.
+
+A stack `app;runtime;base` is one root file system of several images, each laid over those behind it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+import msgspec
+
+from node.containers.images.errors import ImageError
+
+DEFAULT_TAG = "latest"
+DIGEST_PREFIX = "sha256:"
+STACK_SEPARATOR = ";"
+STACK_MAX = 8
+NAME_LENGTH_MAX = 255
+HUB = "docker.io"
+HUBS = (f"{HUB}/", f"index.{HUB}/")
+"""What docker leaves out of a name, with the library/ after it."""
+HUB_HOSTS = (f"index.{HUB}", f"registry-1.{HUB}", "hub.docker.com")
+"""By what Docker's tools and pages call the registry of names without one."""
+_NAME = re.compile(r"([a-z0-9][a-z0-9._-]*:[0-9]{1,5}/)?[a-z0-9][a-z0-9._/-]*")
+_TAG = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}")
+_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
+
+
+class ImageName(msgspec.Struct, frozen=True, order=True):
+    """A checked name and tag."""
+
+    name: str
+    tag: str = DEFAULT_TAG
+
+    def __str__(self) -> str:
+        return f"{self.name}:{self.tag}"
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """Where a name's images are pulled from."""
+
+    host: str
+    repository: str
+
+
+def origin_of(name: str) -> Origin:
+    """Return the registry and repository that a name without its tag means."""
+    host, slash, rest = name.partition("/")
+    if slash and ("." in host or ":" in host or host == "localhost"):
+        return Origin(host, rest)
+    return Origin(HUB, name if slash else f"library/{name}")
+
+
+def registry_host(text: str) -> str:
+    """Return a registry as images' names begin with it, of what people know it by: an address in a browser, a line of
+    docker's configuration."""
+    host = re.sub(r"^https?://", "", text.strip().lower())
+    host = re.sub(r"/(v[12]/?)?$", "", host)
+    return HUB if host in HUB_HOSTS else host
+
+
+def parse_image_name(text: str) -> ImageName:
+    """Return the name and tag in NAME[:TAG]; raises ImageError saying what would be right."""
+    registry, slash, rest = text.rpartition("/")  # a colon before the last slash is that of a registry's port
+    last, colon, tag = rest.partition(":")
+    name = registry + slash + last
+    if len(name) > NAME_LENGTH_MAX or not _NAME.fullmatch(name) or name == "sha256":
+        raise ImageError(
+            f"image name {name[: 2 * NAME_LENGTH_MAX]!r}: use 1 to {NAME_LENGTH_MAX} of a-z 0-9 . _ / - and begin with"
+            " a letter or digit (and not sha256, which begins a digest); a registry's port may stand before a /"
+        )
+    if hub := next((hub for hub in HUBS if name.startswith(hub)), ""):
+        name = name.removeprefix(hub).removeprefix("library/")
+    if colon and not _TAG.fullmatch(tag):
+        raise ImageError(f"image tag {tag!r}: use 1 to 128 of A-Z a-z 0-9 . _ - and begin with none of . -")
+    return ImageName(name, tag if colon else DEFAULT_TAG)
+
+
+def is_digest(text: str) -> bool:
+    return _DIGEST.fullmatch(text) is not None
+
+
+def parse_digest(text: str) -> str:
+    if not is_digest(text):
+        raise ImageError(f"image digest {text!r}: use sha256: and 64 hexadecimal digits")
+    return text
+
+
+def split_pin(reference: str) -> tuple[str, str]:
+    """Return NAME[:TAG] of NAME[:TAG]@DIGEST, and the digest, "" if there is none; ImageError."""
+    name, pinned, digest = reference.partition("@")
+    return name, parse_digest(digest) if pinned else ""
+
+
+def split_stack(reference: str) -> tuple[str, ...]:
+    """Return the images of a stack, topmost first; ImageError for too many, for an empty one or the same one twice."""
+    parts = tuple(reference.split(STACK_SEPARATOR))
+    if not all(parts) or len(parts) > STACK_MAX or len(set(parts)) < len(parts):
+        raise ImageError(f"image {reference[:200]!r}: a stack is 1 to {STACK_MAX} different images, parted by ;")
+    return parts
+
+
+def join_stack(parts: Iterable[str]) -> str:
+    return STACK_SEPARATOR.join(parts)
+
+
+def check_reference(reference: str) -> None:
+    """Raise ImageError unless this is a name, a digest or a stack of them."""
+    for part in split_stack(reference):
+        if not is_digest(part):
+            parse_image_name(split_pin(part)[0])

@@ -1,0 +1,158 @@
+"""The registries that images may be pulled from, with the cluster's logins, the same on every node.
+
+A map like that of images' names (shared_map.py). Passwords are sealed, so the file alone does not reveal them. A
+registry that is not listed is never called.
+"""
+
+from __future__ import annotations
+
+import re
+import ssl
+from pathlib import Path
+
+import msgspec
+
+from node.base.errors import InvalidValue, NotFound
+from node.base.security.secret_box import SecretBox
+from node.containers.images.reference import HUB
+from node.peers.shared_map import VERSION_MAX, SharedMap, encode
+
+PURPOSE = "registries"
+REGISTRIES_MAX = 500
+HOSTS_MAX = 16
+TEXT_BYTES_MAX = 64 << 10
+
+HOST = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?(:[0-9]{1,5})?")
+MIRROR = re.compile(rf"{HOST.pattern}(/[a-z0-9][a-z0-9._-]*)*")
+PATTERN = re.compile(rf"(\*\.)?{HOST.pattern}")
+
+BESIDE_HUB = (
+    "auth.docker.io",
+    "production.cloudflare.docker.com",
+    "production.cloudfront.docker.com",
+    "docker-images-prod.6aa30f8b08e16409b46e0173d6de2f56.r2.cloudflarestorage.com",
+)
+"""Where Docker Hub has its tokens and layers, as its own list for firewalls says."""
+
+
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----", re.ASCII)
+"""What stands between them is for people, in any language."""
+
+
+class Registry(msgspec.Struct, frozen=True, array_like=True):
+    """One registry, by the host that its images' names begin with. One that is not `allowed` was removed."""
+
+    host: str
+    version: int = 0
+    allowed: bool = True
+    beside: tuple[str, ...] = ()
+    """Hosts that it may send us to for tokens and layers; `*.` stands for any below."""
+    mirrors: tuple[str, ...] = ()
+    """HOST[/PATH], asked before it."""
+    plain_http: bool = False
+    authorities: str = ""
+    """Certificates in PEM that vouch for it, beside the system's."""
+    user: str = ""
+    sealed: bytes = b""
+    """The user's password."""
+
+    @property
+    def certificates(self) -> str:
+        """The authorities without what people wrote beside them."""
+        return "\n".join(_CERTIFICATE.findall(self.authorities))
+
+    def may_send_to(self, address: str) -> bool:
+        """Whether it may send us to this host, with its port where that is not the usual one."""
+        known = (*self.beside, *(BESIDE_HUB if self.host == HUB else ()))
+        return any(address == each or (each[0] == "*" and address.endswith(each[1:])) for each in known)
+
+
+def check(registry: Registry) -> None:
+    """Raise InvalidValue for the first thing that can't be meant."""
+    _require(HOST.fullmatch(registry.host), "host", registry.host, "HOST or HOST:PORT, as images' names begin")
+    for field, values, pattern in (("beside", registry.beside, PATTERN), ("mirrors", registry.mirrors, MIRROR)):
+        wrong = next((each for each in values if not pattern.fullmatch(each)), None)
+        _require(wrong is None, field, wrong, "hosts, without https://")
+        _require(len(values) <= HOSTS_MAX, field, len(values), f"at most {HOSTS_MAX}")
+    pem = registry.authorities
+    _require(len(pem) <= TEXT_BYTES_MAX, "authorities", f"{len(pem)} characters", f"at most {TEXT_BYTES_MAX}")
+    _require(not pem or _are_certificates(registry.certificates), "authorities", pem[:40], "certificates in PEM")
+    _require(len(registry.user) <= 512 and len(registry.sealed) <= TEXT_BYTES_MAX, "user", registry.user, "less text")
+    _require(0 <= registry.version <= VERSION_MAX, "version", registry.version, f"0 to {VERSION_MAX}")
+
+
+def _are_certificates(pem: str) -> bool:
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
+    except (ssl.SSLError, ValueError):
+        return False
+    return True
+
+
+def _require(holds: object, field: str, value: object, expected: str) -> None:
+    if not holds:
+        raise InvalidValue(field, value, f"expected {expected}")
+
+
+_decode = msgspec.msgpack.Decoder(list[Registry]).decode
+
+
+def decode(data: bytes) -> list[Registry]:
+    """Read what `encode` wrote, less what no node would say; ValueError for anything else."""
+    return [each for each in _decode(data) if _is_sound(each)]
+
+
+def _is_sound(registry: Registry) -> bool:
+    try:
+        check(registry)
+    except InvalidValue:
+        return False
+    return True
+
+
+class AllowedRegistries(SharedMap[Registry]):
+    def __init__(self, path: Path, box: SecretBox) -> None:
+        super().__init__(path, decode, lambda each: each.host, lambda each: (each.version, encode([each])))
+        self._box = box
+
+    def find(self, host: str) -> Registry | None:
+        registry = self._entries.get(host)
+        return registry if registry is not None and registry.allowed else None
+
+    def password(self, registry: Registry) -> str | None:
+        """Return its user's password; None where it has none, or the key that it was sealed under is gone."""
+        content = self._box.open(registry.sealed, _whose(registry)) if registry.sealed else None
+        return None if content is None else content.decode()
+
+    def prepare(self, registry: Registry, password: str | None) -> Registry:
+        """Return the entry that `give` takes; without a password that of the same user stays. InvalidValue."""
+        registry = msgspec.structs.replace(registry, authorities=registry.certificates or registry.authorities)
+        check(registry)
+        if len(self._entries) >= REGISTRIES_MAX and registry.host not in self._entries:
+            raise InvalidValue("host", registry.host, f"expected one of at most {REGISTRIES_MAX}")
+        known = self._entries.get(registry.host)
+        sealed = known.sealed if known is not None and known.user == registry.user else b""
+        if password is not None:
+            if not self._box.usable:
+                raise InvalidValue("password", "not sealable", "expected a cluster with a key (cluster.key_file)")
+            sealed = self._box.seal(password.encode(), _whose(registry))
+        return msgspec.structs.replace(registry, allowed=True, sealed=sealed)
+
+    async def forbid(self, host: str) -> Registry:
+        """Have a registry never be called again; NotFound. OSError with nothing changed."""
+        if self.find(host) is None:
+            raise NotFound(f"registry {host}: it is not allowed anyway")
+        return await self.give(Registry(host, allowed=False))
+
+    def seal_anew(self) -> bool:
+        """Have all passwords sealed under the key that seals now, before a former one goes; return whether any was."""
+        resealed = []
+        for entry in self._entries.values():
+            if (password := self.password(entry)) is not None:
+                sealed = self._box.seal(password.encode(), _whose(entry))
+                resealed.append(msgspec.structs.replace(entry, version=entry.version + 1, sealed=sealed))
+        return bool(self.merge(resealed))
+
+
+def _whose(registry: Registry) -> str:
+    return f"{registry.host}\0{registry.user}"

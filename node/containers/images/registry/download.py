@@ -1,0 +1,143 @@
+"""Downloads one image from a registry: manifest, configuration and layers, each checked by its digest.
+
+The parts are kept in a folder for each image, under their digests, so that a broken download can be resumed, also after
+a restart. Does not know the store.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from node.containers.images.archive import oci
+from node.containers.images.archive.image_archive import PackedFile
+from node.containers.images.archive.oci import Descriptor, ManifestOrIndex
+from node.containers.images.downloads import download_resuming
+from node.containers.images.errors import ArchiveError, ImageError
+from node.containers.images.reference import Origin, parse_digest
+from node.containers.images.registry.client import RegistryClient
+
+AT_ONCE_MAX = 3
+PATIENCE_S = 900.0
+"""How long a pause a registry may ask for."""
+_CHUNK_BYTES = 1 << 20
+
+
+class ImageDownload:
+    """`run` it once; `progress` tells how far it is."""
+
+    def __init__(self, client: RegistryClient, origin: Origin, digest: str, folder: Path, bytes_max: int) -> None:
+        self._client = client
+        self._origin = origin
+        self._digest = digest
+        self._folder = folder
+        self._bytes_max = bytes_max
+        self._parts: dict[str, Descriptor] = {}
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """How many bytes are here, and how many there are in all (0: not known yet)."""
+        here = sum(
+            _size_bytes(self._folder / f"{_hex(digest)}{end}") for digest in self._parts for end in ("", ".part")
+        )
+        return here, sum(part.size for part in self._parts.values())
+
+    async def run(self, reserve: Callable[[int], Awaitable[None]]) -> tuple[PackedFile, Sequence[PackedFile]]:
+        """Return the image's configuration and its layers, lowest first. `reserve` makes room for a number of bytes.
+
+        Raises RegistryRefused, ArchiveError for what is no image or not what it should be, FetchInterrupted.
+        """
+        await trio.to_thread.run_sync(partial(self._folder.mkdir, mode=0o700, parents=True, exist_ok=True))
+        manifest = await self._manifest()
+        if manifest.config is None:
+            raise ArchiveError(f"{self._digest} is no image that can be run, but something else of the registry's")
+        layers = manifest.layers or []
+        self._parts = {part.digest: part for part in (manifest.config, *layers)}
+        total_bytes = sum(part.size for part in self._parts.values())
+        if not 0 <= total_bytes <= self._bytes_max or len(self._parts) > oci.LAYERS_MAX + 1:
+            raise ArchiveError(f"the image has {total_bytes} bytes in {len(layers)} layers; that is not taken")
+        await reserve(total_bytes)
+        files = await self._all()
+        return files[manifest.config.digest], [files[layer.digest] for layer in layers]
+
+    async def _manifest(self) -> ManifestOrIndex:
+        manifest = oci.read_manifest(await self._manifest_file(self._digest))
+        for _ in range(oci.INDEX_DEPTH_MAX):
+            if manifest.manifests is None:
+                break
+            manifest = oci.read_manifest(await self._manifest_file(oci.best(manifest.manifests).digest))
+        return manifest
+
+    async def _manifest_file(self, digest: str) -> PackedFile:
+        path = self._folder / _hex(digest)
+        if not path.exists():
+            content = await self._client.manifest(self._origin, digest, PATIENCE_S)
+            if (is_ := "sha256:" + hashlib.sha256(content).hexdigest()) != digest:
+                raise ArchiveError(f"registry {self._origin.host}: its manifest is {is_}, wanted was {digest}")
+            part = path.with_suffix(".part")
+            await trio.to_thread.run_sync(part.write_bytes, content)
+            part.rename(path)
+        return _packed(path, digest)
+
+    async def _all(self) -> dict[str, PackedFile]:
+        """Download what is missing, some at once; of several failures the first is told."""
+        files: dict[str, PackedFile] = {}
+        failed: list[Exception] = []
+        limiter = trio.CapacityLimiter(AT_ONCE_MAX)
+
+        async def fetch(part: Descriptor) -> None:
+            async with limiter:
+                try:
+                    files[part.digest] = await self._blob(part)
+                except (ImageError, OSError) as error:
+                    failed.append(error)
+                    nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for part in self._parts.values():
+                nursery.start_soon(fetch, part)
+        if failed:
+            raise failed[0]
+        return files
+
+    async def _blob(self, part: Descriptor) -> PackedFile:
+        path = self._folder / _hex(part.digest)
+        coming = path.with_suffix(".part")
+        if not path.exists():
+            if _size_bytes(coming) < part.size or not part.size:
+                stream = partial(self._client.blob, self._origin, part.digest, patience_s=PATIENCE_S)
+                await download_resuming(coming, stream, part.size)
+            is_ = await trio.to_thread.run_sync(_digest_of, coming)
+            if is_ != part.digest:
+                await trio.to_thread.run_sync(partial(coming.unlink, missing_ok=True))
+                raise ArchiveError(f"registry {self._origin.host}: a layer is {is_}, wanted was {part.digest}")
+            coming.rename(path)
+        return _packed(path, part.digest)
+
+
+def _packed(path: Path, digest: str) -> PackedFile:
+    return PackedFile(digest, path, digest, _size_bytes(path))
+
+
+def _hex(digest: str) -> str:
+    return parse_digest(digest).removeprefix("sha256:")
+
+
+def _size_bytes(path: Path) -> int:
+    try:
+        return os.stat(path).st_size
+    except FileNotFoundError:
+        return 0
+
+
+def _digest_of(path: Path) -> str:
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            digest.update(chunk)
+    return "sha256:" + digest.hexdigest()

@@ -1,0 +1,156 @@
+"""Resolves paths and users in a stack of images, as a container on these images would see them.
+
+Reads the images' files without ever following a link on the host's side: a link's text is the image author's. Links are
+resolved within the stack, as the container's kernel would.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from pathlib import Path
+
+import msgspec
+
+from node.containers.images.archive.entries import CONTAINER_ID_MAX
+from node.containers.images.archive.links import follow
+from node.containers.images.config import EMPTY, ImageConfig
+from node.containers.images.errors import ImageError
+
+PASSWD_BYTES_MAX = 1 << 20
+GROUPS_MAX = 64
+_NUMBER = re.compile(r"[0-9]{1,10}")
+
+
+class User(msgspec.Struct, frozen=True):
+    """The user that a container's command runs as, inside the container."""
+
+    uid: int = 0
+    gid: int = 0
+    home: str = "/root"
+    groups: tuple[int, ...] = ()
+    """Further ones."""
+
+
+class ImageStack(msgspec.Struct, frozen=True):
+    """Root file systems, topmost first, and how the topmost that says so is run."""
+
+    roots: tuple[Path, ...]
+    config: ImageConfig = EMPTY
+    stop_signal: str = ""
+
+    def user(self, wanted: str = "") -> User:
+        """Return the user that is wanted, by default the image's; blocks. ImageError for one its files don't know."""
+        name = wanted or self.config.user
+        return find_user(self.roots, name) if name else User()
+
+    def groups(self, wanted: tuple[str, ...]) -> tuple[int, ...]:
+        """Return the ids of groups, given by names or numbers; blocks. ImageError for one its files don't know."""
+        return tuple(_id(f"the group {name!r}", _group(self.roots, name)) for name in wanted)
+
+    def is_systemd(self, command: str) -> bool:
+        """Whether a command is systemd, by its name or as the `init` that leads to it; busybox's does not. Blocks."""
+        if os.path.basename(command) == "init":
+            command = real_path(self.roots, command if "/" in command else "/sbin/init") or ""
+        return os.path.basename(command) == "systemd"
+
+
+def locate(roots: tuple[Path, ...], path: str) -> Path | None:
+    """Return the file a path means in a container on these roots; None if there is none. What is found is no link."""
+    real = real_path(roots, path)
+    return _topmost(roots, real) if real is not None else None
+
+
+def real_path(roots: tuple[Path, ...], path: str) -> str | None:
+    """Return what a path means in a container on these roots, whether or not it is there, without links and relative
+    to the root; None for links without an end."""
+
+    def target_at(place: bytes) -> bytes | None:
+        topmost = _topmost(roots, os.fsdecode(place))
+        return os.readlink(os.fsencode(topmost)) if topmost is not None and topmost.is_symlink() else None
+
+    real = follow(os.fsencode(path), target_at)
+    return None if real is None else os.fsdecode(real)
+
+
+def _topmost(roots: tuple[Path, ...], path: str) -> Path | None:
+    """Return the topmost entry of a path without links; a file above hides a directory below, as overlayfs has it."""
+    parts = path.split("/") if path else []
+    for root in roots:
+        full = root
+        for part in parts[:-1]:
+            full = full / part
+            if os.path.lexists(full) and not _is_directory(full):
+                return None
+        full = root.joinpath(*parts)
+        if os.path.lexists(full):
+            return full
+    return None
+
+
+def merged(roots: tuple[Path, ...], path: str) -> list[Path]:
+    """Return the directories that are one in a container, at a path without links; topmost first."""
+    folders: list[Path] = []
+    for root in roots:
+        full = str(root)
+        for part in path.strip("/").split("/"):
+            full = f"{full}/{part}"
+            if not os.path.lexists(full):
+                break
+            if not stat.S_ISDIR(os.lstat(full).st_mode):
+                return folders
+        else:
+            folders.append(Path(full))
+    return folders
+
+
+def _is_directory(path: Path) -> bool:
+    return stat.S_ISDIR(path.lstat().st_mode)
+
+
+def find_user(roots: tuple[Path, ...], wanted: str) -> User:
+    """Return the user and group that `USER[:GROUP]` means, names or numbers.
+
+    Without a group the user is in all that /etc/group puts them in.
+    """
+    name, _, group = wanted.partition(":")
+    entries = _table(roots, "/etc/passwd")
+    entry = next((each for each in entries if name == each[0]), None)
+    if entry is None and _NUMBER.fullmatch(name):
+        entry = next((each for each in entries if each[2:3] == [name]), [name, "", name, "0", "", "/"])
+    if entry is None or len(entry) < 6:
+        raise ImageError(f"there is no user {name!r} in the image's /etc/passwd")
+    whose = f"the user {wanted!r}"
+    gid = _id(whose, _group(roots, group) if group else entry[3])
+    groups = () if group else _groups_of(roots, entry[0], gid)
+    return User(_id(whose, entry[2]), gid, entry[5] if entry[5].startswith("/") else "/", groups)
+
+
+def _groups_of(roots: tuple[Path, ...], name: str, gid: int) -> tuple[int, ...]:
+    listed = {each[2] for each in _table(roots, "/etc/group") if len(each) > 3 and name in each[3].split(",")}
+    groups = {int(each) for each in listed if _NUMBER.fullmatch(each)} - {gid}
+    return tuple(sorted(each for each in groups if each <= CONTAINER_ID_MAX))[:GROUPS_MAX]
+
+
+def _group(roots: tuple[Path, ...], name: str) -> str:
+    if _NUMBER.fullmatch(name):
+        return name
+    entry = next((each for each in _table(roots, "/etc/group") if each[0] == name and len(each) > 2), None)
+    if entry is None:
+        raise ImageError(f"there is no group {name!r} in the image's /etc/group")
+    return entry[2]
+
+
+def _id(whose: str, text: str) -> int:
+    if not _NUMBER.fullmatch(text) or int(text) > CONTAINER_ID_MAX:
+        raise ImageError(f"{whose} has the id {text[:20]!r}; expected 0 to {CONTAINER_ID_MAX}")
+    return int(text)
+
+
+def _table(roots: tuple[Path, ...], path: str) -> list[list[str]]:
+    file = locate(roots, path)
+    if file is None:
+        return []
+    with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), errors="replace") as opened:
+        return [line.split(":") for line in opened.read(PASSWD_BYTES_MAX).splitlines()]

@@ -1,0 +1,118 @@
+"""Reads a local directory or tar as a stream of bytes, to upload it as an image.
+
+What is inside is checked by the node that receives it, not here. Memory is bounded by a few chunks.
+"""
+
+from __future__ import annotations
+
+import bz2
+import lzma
+import os
+import sys
+import tarfile
+import threading
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from node.base.errors import InvalidValue
+from node.containers.images.archive.decompress import ZSTD
+from node.containers.images.archive.tar_header import checksum_matches
+
+CHUNK_BYTES = 256 * 1024
+_UNPACK: dict[bytes, Callable[[], Any]] = {
+    b"\x1f\x8b": partial(zlib.decompressobj, wbits=31),
+    b"BZh": bz2.BZ2Decompressor,
+    b"\xfd7zXZ\x00": lzma.LZMADecompressor,
+}
+_SKIPPED_TYPES = (tarfile.CHRTYPE, tarfile.BLKTYPE)
+_CAPABILITY = "security.capability"
+
+
+def read(path: Path) -> Iterator[bytes]:
+    """A directory's tar, or a tar as it is, in chunks; `-` is standard input. Raises InvalidValue at once where the
+    path is neither."""
+    try:
+        if path.is_dir():
+            os.listdir(path)
+            return _directory(path)
+        source = sys.stdin.buffer if str(path) == "-" else path.open("rb")
+        first = source.read(CHUNK_BYTES)  # of a pipe it can be read only once
+        _check_archive(path, first)
+        return _file(first, source, path)
+    except OSError as error:
+        raise _bad(path, f"a readable directory or tar ({error.strerror or error})") from None
+
+
+def _bad(path: Path, expected: str) -> InvalidValue:
+    return InvalidValue("path", str(path), f"expected {expected}")
+
+
+def _check_archive(path: Path, first: bytes) -> None:
+    """Raise InvalidValue for what is surely no tar; how sound it is, the node that unpacks it finds out."""
+    if ZSTD.match(first):
+        return
+    if first.startswith(b"hsqs"):
+        raise _bad(path, "a directory or a tar; this is a squashfs: unpack it with `unsquashfs`, and import the folder")
+    make = next((make for magic, make in _UNPACK.items() if first.startswith(magic)), None)
+    try:
+        head = make().decompress(first, tarfile.BLOCKSIZE) if make else first[: tarfile.BLOCKSIZE]
+    except (zlib.error, lzma.LZMAError, OSError, ValueError) as error:
+        raise _bad(path, f"an undamaged tar ({error})") from None
+    if make and len(head) < tarfile.BLOCKSIZE:
+        if len(first) < CHUNK_BYTES:
+            raise _bad(path, "an undamaged tar (it ends early)")
+        return
+    if len(head) < tarfile.BLOCKSIZE or not checksum_matches(head):
+        raise _bad(path, "a directory or a tar (plain, gz, bz2, xz or zstd)")
+
+
+def _file(first: bytes, source: BinaryIO, path: Path) -> Iterator[bytes]:
+    try:
+        with source:
+            yield first
+            while chunk := source.read(CHUNK_BYTES):
+                yield chunk
+    except OSError as error:
+        raise _bad(path, f"a readable file ({error.strerror or error})") from None
+
+
+def _directory(path: Path) -> Iterator[bytes]:
+    reader, writer = os.pipe()
+    trouble: list[OSError] = []
+
+    def write() -> None:
+        try:
+            with os.fdopen(writer, "wb") as pipe, tarfile.open(fileobj=pipe, mode="w|", bufsize=CHUNK_BYTES) as tar:
+                tar.add(path, arcname=".", filter=partial(_plain, path))
+        except BrokenPipeError:
+            pass  # the reader gave up, and knows why
+        except OSError as error:
+            trouble.append(error)
+
+    thread = threading.Thread(target=write, daemon=True)
+    thread.start()
+    with os.fdopen(reader, "rb") as pipe:
+        while chunk := pipe.read(CHUNK_BYTES):
+            yield chunk
+    thread.join()
+    if trouble:
+        told = f"{trouble[0].filename}: {trouble[0].strerror}" if trouble[0].filename else trouble[0]
+        raise _bad(path, f"readable files that nobody changes ({told})")
+
+
+def _plain(root: Path, entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    """Leave devices out; what belongs to the importing user belongs to the image's root."""
+    if entry.type in _SKIPPED_TYPES:
+        return None
+    if os.geteuid() != 0 and entry.uid == os.geteuid():
+        entry.uid = entry.gid = 0
+    entry.uname = entry.gname = ""
+    if entry.isreg():
+        with suppress(OSError):  # most files have none
+            capability = os.getxattr(root / entry.name, _CAPABILITY, follow_symlinks=False)
+            entry.pax_headers = {f"SCHILY.xattr.{_CAPABILITY}": capability.decode("utf-8", "surrogateescape")}
+    return entry

@@ -1,0 +1,550 @@
+"""The containers' network on this node: gives each container its addresses and ports, and keeps the kernel's rules in
+step.
+
+Owns the order of steps: a record is written before its rule, and a rule before the container starts; at the end it is
+the other way round. After an agent's death all rules are made anew from the records of wanted containers, so no rule is
+left over. May not know how LXC makes an interface, nor why a container is wanted.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
+from math import inf
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace as replace_fields
+
+from node.base import logs
+from node.containers.network import known_cluster, rules
+from node.containers.network.bridges import (
+    NetworkError,
+    bridge_mtu,
+    ensure_bridge,
+    forward,
+    has_ipv6,
+    join_bridge,
+    let_reach_itself,
+    mac_address,
+    run_ip,
+)
+from node.containers.network.conntrack import forget_datagrams, forget_misdirected
+from node.containers.network.dns.names import DOMAIN
+from node.containers.network.dns.search_domains import search_domains
+from node.containers.network.host_networks import check_bridge, check_pool, host_routes
+from node.containers.network.interface import NetworkSpec, host_end
+from node.containers.network.known_cluster import KnownCluster
+from node.containers.network.listening_ports import listening_ports
+from node.containers.network.nftables import Nftables
+from node.containers.network.pools import AddressPool, PortKey, PortPool, Range
+from node.containers.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
+from node.containers.network.services.service_addresses import POOL, AddressRoutes, ServiceAddresses
+from node.containers.network.services.service_ports import HURRY, Backend, Routes, udp_backends
+from scheduler.model.spec.networking import HOST_NETWORK, MTU_MIN, SHARED, Networking, Publish
+from scheduler.model.task import NO_ENDPOINT, Allocation, Endpoint
+
+DEFAULT_NETWORK = ""
+"""The name of the network that every container is in."""
+REMEMBERED_S = 60.0
+"""For so long after its start an agent also uses what was saved of the cluster, until gossip has told everything."""
+
+log = logs.get("network")
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkSettings:
+    """The operator's settings. `networks`: the node's own one under OWN, and others by name."""
+
+    networks: Mapping[str, tuple[str, Range]]
+    cgroup_root: str
+    published: range
+    picked: range
+    classes: Mapping[str, str] = field(default_factory=dict)
+    names: bool = True
+    routed: bool = False
+    closed: tuple[int, ...] = ()
+    """Ports of all nodes that no container may reach: the agents' own."""
+    inside: int = 0
+    """A port at the gateways that all containers of this node may reach; 0: none."""
+    services: str = POOL
+    """The network of services' own addresses."""
+
+
+def open_network(settings: NetworkSettings, directory: Path) -> ContainerNetwork:
+    """Make bridges and rules; without IPv6 in the kernel there is none for containers. Blocks. Raises NetworkError,
+    also where a bridge or a pool is the host's own."""
+    if not has_ipv6():
+        networks = {name: (bridge, each._replace(network6=None)) for name, (bridge, each) in settings.networks.items()}
+        settings = replace(settings, networks=networks)
+    network = ContainerNetwork(settings, directory, Nftables())
+    network.make_links()
+    network.recover(network.attachments().keys())
+    return network
+
+
+def _check_networks(networks: Mapping[str, tuple[str, Range]]) -> None:
+    """Refuse bridges and pools that the host uses for something else."""
+    routes = host_routes(every_table=True)
+    for name, (bridge, range_) in networks.items():
+        named = f"network.networks.{name}" if name != DEFAULT_NETWORK else ""
+        pool_settings = (named or "runtime.address_pool", named or "network.address_pool6")
+        check_bridge(named or "runtime.bridge", bridge, range_.gateways, may_have_ports=bool(named))
+        for setting, address in zip(pool_settings, range_.gateways, strict=False):
+            check_pool(setting, address, bridge, routes)
+
+
+class ContainerNetwork:
+    """The network of one node's containers. Blocking calls, each of some milliseconds at most."""
+
+    def __init__(self, settings: NetworkSettings, directory: Path, rule_loader: Nftables) -> None:
+        """Nothing is made in the kernel yet: links come with `make_links`, rules with `recover`."""
+        self._settings = settings
+        networks = self._networks = settings.networks
+        self._directory = directory
+        self._records = AttachmentRecords(directory)
+        held, resting = self._records.attachments.values(), self._records.resting()
+        self._pools = {
+            name: AddressPool(range_, _held_of(name, held), _within(range_, resting))
+            for name, (_, range_) in networks.items()
+        }
+        keys = [port.key for each in held for port in each.ports]
+        self._ports = PortPool(settings.published, settings.picked, keys)
+        self._ended: set[str] = set()
+        self._rule_loader = rule_loader
+        # Changes of the cluster come from another thread, perhaps while all rules are made anew.
+        self._in_step = threading.Lock()
+        self._remotes: set[rules.RemoteContainer] = set()
+        self._remembered, self._routes, self._addresses = known_cluster.read(directory)
+        self.service_addresses = ServiceAddresses(ip_network(settings.services))
+        self._remembered_until_s = time.monotonic() + REMEMBERED_S
+        self._context = rules.RuleContext(
+            table=f"fofoca_{hashlib.sha256(str(directory).encode()).hexdigest()[:10]}",
+            bridges=tuple(bridge for bridge, _ in networks.values()),
+            ranges=tuple(range_ for _, range_ in networks.values()),
+            published=settings.published,
+            routed=settings.routed,
+            closed=settings.closed,
+            inside=settings.inside,
+            services=settings.services,
+        )
+        self._context = self._following(self._remembered)
+        self.names = settings.names
+        """Whether a resolver answers on the bridges."""
+        self.loads = 0
+        """How often all rules were loaded."""
+        self.lacked_s = -inf
+        """When something was last missing, on the monotonic clock."""
+        self.changed: Callable[[], None] = lambda: None
+        """Called when a container came or went."""
+
+    def make_links(self) -> None:
+        """Make what is missing of the bridges and their addresses, and have the host forward. Raises NetworkError, also
+        where one is the host's own."""
+        _check_networks(self._networks)
+        for bridge, range_ in self._networks.values():
+            ensure_bridge(bridge, *range_.gateways)
+        forward(any(range_.network6 for _, range_ in self._networks.values()))
+        # This host's own programs ask services, too, and not every host has a default route.
+        run_ip("route", "replace", self._settings.services, "dev", self._networks[DEFAULT_NETWORK][0])
+
+    def join_links(self) -> None:
+        """Make links as above, and put the containers that run on them again. Raises NetworkError."""
+        self.make_links()
+        for attachment in [*self._records.attachments.values()]:
+            for interface in attachment.interfaces:
+                join_bridge(interface.host_end, self._networks[interface.network][0])
+        self._let_reach_themselves()
+
+    # --- containers
+
+    def recover(self, wanted: Iterable[str]) -> None:
+        """Forget containers that are gone, and make all rules anew. Raises NetworkError."""
+        with self._in_step:
+            hurries, refuses = self._can_have(HURRY), self._can_have(rules.EARLY_REFUSAL)
+            self._context = replace(self._context, hurries=hurries, refuses=refuses)
+        kept = set(wanted)
+        for each in [*self._records.attachments.values()]:
+            living = tuple(name for name in each.containers if name in kept)
+            if not living:
+                self._forget(each.name)
+            elif living != each.containers:
+                self._records.shrink(_without(each, set(each.containers) - kept))
+        self.load_rules()
+
+    def attach(self, allocation: Allocation, owner_mark: int) -> NetworkSpec | None:
+        """Give a container the network that it asks for, or the same as before if it has one. None: only loopback.
+
+        Raises NetworkError.
+        """
+        if allocation.spec.network in ("none", HOST_NETWORK):
+            return None
+        attachment = self._of(str(allocation.id)) or self._joined(allocation)
+        if attachment is None:
+            attachment = self._attach(allocation, allocation.spec.networking, owner_mark)
+            self.changed()
+        return self._spec(allocation, attachment)
+
+    def _of(self, name: str) -> Attachment | None:
+        """Return a container's attachment, perhaps a shared one. Its own is tried first, which is quick."""
+        attachment = self._records.attachments.get(name)
+        if attachment is not None and name in attachment.containers:
+            return attachment
+        return next((each for each in self._records.attachments.values() if name in each.members), None)
+
+    def _joined(self, allocation: Allocation) -> Attachment | None:
+        """Let a container share the network of another task of its gang, if both ask for that."""
+        if allocation.spec.network != SHARED:
+            return None
+        having = (each for each in self._records.attachments.values() if each.could_take(allocation.id))
+        attachment = next(having, None)
+        if attachment is not None:
+            attachment = msgspec.structs.replace(attachment, members=(*attachment.members, str(allocation.id)))
+            self._records.put(attachment)
+            self.changed()
+        return attachment
+
+    def ended(self, name: str) -> None:
+        """Free the ports and the hardware address of a container whose processes have ended. Idempotent.
+
+        The next container may need them before this one is removed. Its other addresses stay taken until then.
+        """
+        attachment = self._records.attachments.get(name)
+        if attachment is None or attachment.members:
+            return
+        self._ended.add(name)
+        if not attachment.ports:
+            return
+        self._records.shrink(msgspec.structs.replace(attachment, ports=()))
+        self._ports.give_back(port.key for port in attachment.ports)
+        self._take_out(name, rules.unpublished(self._context.table, attachment))
+
+    def detach(self, name: str) -> None:
+        """Free everything that a removed container had. Idempotent."""
+        attachment = self._of(name)
+        if attachment is None:
+            return
+        if attachment.containers != (name,):
+            self._records.shrink(_without(attachment, {name}))
+            self.changed()
+            return
+        self._forget(attachment.name)
+        self._take_out(name, rules.removed(self._context.table, attachment))
+        self.changed()
+
+    def _take_out(self, name: str, text: str) -> None:
+        try:
+            self._rule_loader.run(text)
+        except NetworkError as error:
+            log.warning(
+                "a container's rules are not as they were made; making all anew", container=name, why=str(error)
+            )
+            self._make_anew()
+
+    def attachments(self) -> Mapping[str, Attachment]:
+        return self._records.attachments
+
+    def endpoint_of(self, name: str) -> Endpoint:
+        attachment = self._of(name)
+        if attachment is None:
+            return NO_ENDPOINT
+        ports = tuple((port.protocol, port.host_port, port.port) for port in attachment.ports)
+        return Endpoint(attachment.addresses, ports)
+
+    def owner_at(self, address: str) -> Attachment | None:
+        return self._records.at(address)
+
+    def remove(self) -> None:
+        """Remove all rules: for a node that is taken down for good."""
+        self._rule_loader.run(rules.remove_all(self._context.table))
+
+    # --- the cluster
+
+    def follow_cluster(self, pools: Iterable[str], hosts: Iterable[str]) -> None:
+        """Know the pools and addresses of all nodes, this one's included. Raises NetworkError."""
+        known = KnownCluster(frozenset(pools), frozenset(hosts))
+        if time.monotonic() < self._remembered_until_s:
+            known = KnownCluster(known.pools | self._remembered.pools, known.hosts | self._remembered.hosts)
+        with self._in_step:
+            context = self._following(known)
+            if context != self._context:
+                self._rule_loader.run(rules.cluster_changed(context))
+                self._context = context
+                self._remember(known)
+
+    def _following(self, known: KnownCluster) -> rules.RuleContext:
+        own = {str(each) for _, range_ in self._networks.values() for each in range_ if each is not None}
+        pools4, pools6 = _by_version(_apart(known.pools | own))
+        hosts4, hosts6 = _by_version(known.hosts)
+        return replace(self._context, pools4=pools4, pools6=pools6, hosts4=hosts4, hosts6=hosts6)
+
+    def _remember(self, known: KnownCluster) -> None:
+        try:
+            known_cluster.write(self._directory, known)
+        except OSError as error:
+            log.warning("what is known of the cluster's network can't be written", why=str(error))
+
+    def follow_remotes(self, gone: Set[rules.RemoteContainer], come: Set[rules.RemoteContainer]) -> None:
+        """Allow traffic with containers on other nodes whose owners also have some here. Raises NetworkError."""
+        with self._in_step:
+            gone, come = gone & self._remotes, come - self._remotes
+            if gone or come:
+                self._rule_loader.run(rules.remotes_changed(self._context.table, gone, come))
+                self._remotes -= gone
+                self._remotes |= come
+
+    def follow_services(self, routes: Routes, addresses: AddressRoutes) -> None:
+        """Lead the published ports and the addresses of services to these instances. Raises NetworkError."""
+        with self._in_step:
+            before, after = (self._routes, self._addresses), (routes, addresses)
+            if after == before:
+                return
+            self._rule_loader.run(rules.services_changed(self._context, before, after))
+            self._routes, self._addresses = after
+        self._let_reach_themselves()
+        led, leads = ({at for each in known.values() for at in each.backends} for known in (before[1], addresses))
+        old_udp, new_udp = udp_backends(before[0]), udp_backends(routes)
+        # Flows to an instance that is still ready continue, even if new flows now prefer a local instance.
+        gone = led.union(*old_udp.values()) - leads.union(*new_udp.values())
+        gone = {each for each in gone if (each[0], 0) not in leads}
+        self._redirect_udp({port: backends for port, backends in new_udp.items() if port not in old_udp})
+        try:
+            forget_datagrams(gone)
+            known_cluster.write_services(self._directory, routes, addresses)
+        except OSError as error:
+            log.warning("where services lead can't be written, or connections not be ended", why=str(error))
+
+    def _redirect_udp(self, ports: Mapping[int, Set[Backend]]) -> None:
+        """Make clients that were already sending to these newly published UDP ports reach the ports' backends."""
+        try:
+            forget_misdirected(ports)
+        except OSError as error:
+            log.warning("cannot reset UDP flows; existing clients may not reach a published port", why=str(error))
+
+    def _let_reach_themselves(self) -> None:
+        for address in {each for route in self._addresses.values() for each in route.instances}:
+            attachment = self._records.at(address)
+            if attachment is not None:
+                let_reach_itself(attachment.interfaces[0].host_end)
+
+    # --- what this node is
+
+    @property
+    def table(self) -> str:
+        return self._context.table
+
+    @property
+    def routed(self) -> bool:
+        """Whether containers of other nodes are reached at their own addresses."""
+        return self._context.routed
+
+    @property
+    def links(self) -> dict[str, tuple[str, ...]]:
+        """The bridges, each with its addresses and the lengths of their prefixes."""
+        return {bridge: range_.gateways for bridge, range_ in self._networks.values()}
+
+    @property
+    def gateways(self) -> list[str]:
+        return [gateway for each in self._context.ranges for gateway in (each.gateway, each.gateway6) if gateway]
+
+    @property
+    def own_pools(self) -> list[str]:
+        """The networks of the containers in this node's own network, which other nodes may route to."""
+        return [str(each) for each in self._networks[DEFAULT_NETWORK][1] if each is not None]
+
+    def answer_names_at(self, port: int) -> None:
+        """Lead containers' questions for names to this port of the gateways. Raises NetworkError."""
+        if port != self._context.names_port:
+            with self._in_step:
+                self._context = replace(self._context, names_port=port)
+            self.load_rules()
+
+    def labels(self) -> dict[str, str]:
+        """Return the network's features that jobs may ask for, as labels of the node."""
+        able = ["hosts", "isolation", "local-ports", "mac", "mtu", "publish"]
+        able += ["ipv6"] if self._networks[DEFAULT_NETWORK][1].network6 else []
+        able += ["rates"] if shutil.which("tc") else []
+        able += ["shared"] if shutil.which("unshare") and shutil.which("nsenter") else []
+        named = sorted(set(self._networks) - {DEFAULT_NETWORK})
+        mtu = bridge_mtu(self._networks[DEFAULT_NETWORK][0])
+        labels = {"network": ",".join(sorted(able)), "max.mtu": str(mtu)}
+        labels |= {"networks": ",".join(named)} if named else {}
+        return labels | ({"classes": ",".join(sorted(self._settings.classes))} if self._settings.classes else {})
+
+    # --- inside
+
+    def _can_have(self, part: str) -> bool:
+        try:
+            self._rule_loader.run(rules.probe(self._context.table, part))
+        except NetworkError:
+            return False
+        return True
+
+    def _make_anew(self) -> None:
+        try:
+            self.load_rules()
+        except NetworkError as error:  # the container is gone all the same, and the next start tries again
+            log.error("rules are left behind", why=str(error))
+
+    def load_rules(self) -> None:
+        """Make all rules anew, in one go. Raises NetworkError."""
+        with self._in_step:
+            containers = [*self._records.attachments.values()]
+            self.loads += 1
+            services = self._routes, self._addresses
+            self._rule_loader.run(rules.all_rules(self._context, containers, self._remotes, *services))
+        self._redirect_udp(udp_backends(services[0]) | _udp_ports(containers))
+
+    def _attach(self, allocation: Allocation, requested: Networking, owner_mark: int) -> Attachment:
+        name = str(allocation.id)
+        ports: tuple[PublishedPort, ...] = ()
+        try:
+            interfaces = tuple(
+                self._interface(name, network, index, requested.mac if index == 0 else "", _end_of(allocation))
+                for index, network in enumerate((DEFAULT_NETWORK, *requested.networks))
+            )
+            busy = listening_ports() if any(each.host_port for each in requested.publish) else frozenset[PortKey]()
+            for each in (*requested.publish, *self._ways_in(allocation)):
+                port = self._ports.take(each.protocol.value, each.host_port, busy, self._routes)
+                ports += (PublishedPort(each.protocol.value, port, each.port),)
+            attachment = Attachment(
+                name,
+                allocation.owner,
+                owner_mark,
+                interfaces,
+                ports,
+                requested.open,
+                requested.rate_out,
+                self._class(requested),
+                allocation.spec.gang.size if allocation.spec.gang is not None else 0,
+                (name,) if allocation.spec.network == SHARED else (),
+                gang_nodes=allocation.gang_nodes,
+            )
+            self._records.put(attachment)
+            self._let_in(attachment)
+        except (NetworkError, OSError):
+            self._ports.give_back(port.key for port in ports)
+            self._forget(name)
+            raise
+        return attachment
+
+    def _let_in(self, attachment: Attachment) -> None:
+        try:
+            self._rule_loader.run(rules.added(self._context.table, attachment))
+        except NetworkError as error:
+            log.warning("rules are not as they were made; making all anew", container=attachment.name, why=str(error))
+            self.load_rules()
+        else:
+            self._redirect_udp(_udp_ports([attachment]))
+
+    def _ways_in(self, allocation: Allocation) -> tuple[Publish, ...]:
+        """Return the ports to publish for an instance whose own address means nothing to other nodes."""
+        member = allocation.spec.service
+        if member is None or self._settings.routed:
+            return ()
+        return tuple(dict.fromkeys(replace_fields(each, host_port=0) for each in member.publish))
+
+    def _class(self, requested: Networking) -> str:
+        if requested.traffic_class and requested.traffic_class not in self._settings.classes:
+            raise NetworkError(f"this node has no traffic class {requested.traffic_class}")
+        return self._settings.classes.get(requested.traffic_class, "")
+
+    def _interface(self, name: str, network: str, index: int, mac: str, end_of: str) -> Interface:
+        if network not in self._pools:
+            raise NetworkError(f"this node has no network {network}")
+        pool = self._pools[network]
+        end = host_end(f"{self._settings.cgroup_root}/{end_of}", index)
+        mac = mac or mac_address(f"{name}/{network}" if network else name)
+        others = (each for each in self._records.attachments.values() if each.name not in self._ended)
+        used = [each.mac for other in others for each in other.interfaces]
+        if mac in used:
+            raise NetworkError(f"the hardware address {mac} is in use on this node")
+        address = pool.take(name, time.time())
+        return Interface(network, end, address, pool.range.address6(address), mac)
+
+    def _forget(self, name: str) -> None:
+        for pool in self._pools.values():
+            pool.give_back(name, time.time())
+        attachment = self._records.attachments.get(name)
+        if attachment is not None:
+            self._ports.give_back(port.key for port in attachment.ports)
+        self._records.drop(name)
+        self._ended.discard(name)
+
+    def _spec(self, allocation: Allocation, attachment: Attachment) -> NetworkSpec:
+        requested = allocation.spec.networking
+        first, *others = (self._interface_spec(each, requested) for each in attachment.interfaces)
+        range_ = self._networks[DEFAULT_NETWORK][1]
+        return replace(
+            first,
+            gateway=range_.gateway,
+            gateway6=range_.gateway6 or None,
+            rate_in=requested.rate_in,
+            nameserver=range_.gateway if self.names else None,
+            search=search_domains((f"job-{allocation.id.job}.{DOMAIN}", DOMAIN)) if self.names else None,
+            more=tuple(others),
+            group=_group(attachment.name) if attachment.members else "",
+        )
+
+    def _interface_spec(self, interface: Interface, requested: Networking) -> NetworkSpec:
+        bridge, range_ = self._networks[interface.network]
+        six = f"{interface.address6}/{range_.network6.prefixlen}" if range_.network6 and interface.address6 else None
+        mtu = min(requested.mtu, bridge_mtu(bridge)) if requested.mtu else bridge_mtu(bridge)
+        return NetworkSpec(
+            bridge=bridge,
+            address=f"{interface.address}/{range_.network.prefixlen}",
+            mac=interface.mac,
+            mtu=max(MTU_MIN, mtu),
+            address6=six,
+        )
+
+
+def _udp_ports(attachments: Iterable[Attachment]) -> dict[int, set[Backend]]:
+    """Return the backends of the UDP ports that these containers publish."""
+    return {
+        port.host_port: {(address, port.port) for address in each.addresses}
+        for each in attachments
+        for port in each.ports
+        if port.protocol == "udp"
+    }
+
+
+def _group(name: str) -> str:
+    """Return a name for a group's own records, which no container has."""
+    return f"{name}.net"
+
+
+def _end_of(allocation: Allocation) -> str:
+    return _group(str(allocation.id)) if allocation.spec.network == SHARED else str(allocation.id)
+
+
+def _without(attachment: Attachment, gone: set[str]) -> Attachment:
+    living = tuple(name for name in attachment.members if name not in gone)
+    return msgspec.structs.replace(attachment, members=living, left=(*attachment.left, *sorted(gone)))
+
+
+def _held_of(network: str, attachments: Iterable[Attachment]) -> dict[str, str]:
+    return {each.name: one.address for each in attachments for one in each.interfaces if one.network == network}
+
+
+def _within(range_: Range, resting: Mapping[str, float]) -> dict[str, float]:
+    first, last = range_.network[0], range_.network[-1]
+    return {address: until_s for address, until_s in resting.items() if first <= type(first)(address) <= last}
+
+
+def _apart(pools: Iterable[str]) -> frozenset[str]:
+    """Merge pools that overlap: the kernel would refuse the whole set, and no node would be followed any more."""
+    networks = [ip_network(each) for each in pools]
+    four = collapse_addresses(each for each in networks if isinstance(each, IPv4Network))
+    six = collapse_addresses(each for each in networks if isinstance(each, IPv6Network))
+    return frozenset(map(str, (*four, *six)))
+
+
+def _by_version(texts: frozenset[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    six = {text for text in texts if ":" in text}
+    return tuple(sorted(texts - six)), tuple(sorted(six))

@@ -1,0 +1,252 @@
+"""The containers' DNS resolver: answers for names of tasks and services, and forwards other questions.
+
+It listens on the bridges and knows the asker by the address, which no container can forge (rules.py). The number of
+questions and connections is bounded for each container and in all, and one owner's can't keep another's out
+(fair_slots.py). Forwarded questions are bounded by time.
+
+While the agent restarts, there is no answer for a second or two, and stub resolvers ask again.
+
+The ranks of a gang start together and look each other up at once. So the resolver waits a little for a name of the
+asker's own job that does not exist yet. If the member is still missing then, perhaps because its image is being
+fetched, the answer is "server failed": stub resolvers repeat the question after that, but accept "no such name" as
+final.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, suppress
+from ipaddress import ip_address
+
+import trio
+
+from node.containers.network.dns import messages
+from node.containers.network.dns.fair_slots import Shares
+from node.containers.network.dns.forwarder import PORT, Forwarder, receive_message, send_message
+from node.containers.network.dns.messages import Question
+from node.containers.network.dns.names import NameQuery, Requester, TaskAddresses, find, is_ours, parse, parse_service
+from node.containers.network.dns.search_domains import RESOLV_CONF
+from node.containers.network.dns.service_names import ServiceNames
+
+OTHER_PORTS = range(61_053, 61_063)
+"""Where a program of the host has PORT at all addresses: above those that are published, or that the kernel gives."""
+SERVICE_TTL_S = 1
+"""Short, because instances come and go."""
+AT_ONCE_MAX, AT_ONCE_EACH_MAX = 512, 64
+STREAMS_MAX, STREAMS_EACH_MAX = 256, 32
+WAIT_S = 2.5
+"""Shorter than the time after which a container's stub resolver asks again (node/containers/runtime/lxc/network.py)."""
+POLL_S = 0.1
+STREAM_TIMEOUT_S = 10.0
+"""A TCP connection is closed when no query has arrived for this long."""
+PIPELINED_MAX = 4
+"""How many queries of one TCP connection are processed concurrently."""
+STREAM_BYTES_MAX = 65_535
+
+_Opened = list[tuple[trio.socket.SocketType, trio.SocketListener]]
+
+
+class Resolver:
+    """`requester_at` returns the container that has an address here; `tasks_of` yields running tasks, at least those
+    that a name means."""
+
+    def __init__(
+        self,
+        requester_at: Callable[[str], Requester | None],
+        tasks_of: Callable[[NameQuery], Iterable[TaskAddresses]],
+        upstream: Callable[[], Sequence[str]],
+        services: ServiceNames,
+    ) -> None:
+        self._services = services
+        self._requester_at = requester_at
+        self._tasks_of = tasks_of
+        self._upstream = upstream
+        self._questions = Shares(AT_ONCE_MAX, AT_ONCE_EACH_MAX)
+        self._streams = Shares(STREAMS_MAX, STREAMS_EACH_MAX)
+        self._forwarder = Forwarder()
+
+    async def listen(self, addresses: Sequence[str], nursery: trio.Nursery) -> int:
+        """Answer on these addresses from now on, by UDP and TCP, and return at which port: at another than PORT where a
+        program of the host has that. Raises OSError for an address that can't be had."""
+        port, opened = await _open_free(addresses)
+        for datagrams, listener in opened:
+            nursery.start_soon(self._serve_datagrams, datagrams, nursery)
+            nursery.start_soon(self._serve_streams, listener, nursery)
+        return port
+
+    async def answer(self, message: bytes, source: str, bytes_max: int) -> bytes | None:
+        """Return the answer to a query; None if it is malformed, comes from an unknown address, or is one too many."""
+        requester, question = self._requester_at(source), messages.parse(message)
+        if requester is None or question is None:
+            return None
+        scope = trio.CancelScope()
+        place = self._questions.take(requester.owner, source, scope.cancel)
+        if place is None:
+            return None
+        try:
+            with scope:
+                if is_ours(question.name):
+                    return await self._own(question, requester, bytes_max)
+                return await self._forward(question, message, bytes_max)
+            return None  # it had to give way to another's
+        finally:
+            self._questions.leave(place)
+
+    async def _own(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
+        query = parse(question.name) or requester.member_on(question.name)
+        if query is None:
+            return await self._service(question, requester, bytes_max)
+        if addresses := await self._addresses(query, requester):
+            return messages.answer(question, messages.NO_ERROR, addresses, bytes_max)
+        return messages.answer(
+            question, messages.SERVER_FAILED if requester.is_gang_member(query) else messages.NO_NAME
+        )
+
+    async def _service(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
+        query, asker = parse_service(question.name), requester.owner
+        deadline = trio.current_time() + WAIT_S
+        while query is not None and not self._services.known:
+            if trio.current_time() >= deadline:
+                return messages.answer(question, messages.SERVER_FAILED)
+            await trio.sleep(POLL_S)
+        query = query and self._services.meant(query, requester)
+        if query is None or not self._services.exists(query, asker):
+            return messages.answer(question, messages.NO_NAME)
+        if question.kind == messages.SRV:
+            targets = self._services.targets(query, asker)
+            return messages.answer_targets(question, targets, bytes_max, SERVICE_TTL_S)
+        addresses = self._services.addresses(query, asker)
+        return messages.answer(question, messages.NO_ERROR, addresses, bytes_max, SERVICE_TTL_S)
+
+    async def _addresses(self, query: NameQuery, requester: Requester) -> list[str]:
+        deadline = trio.current_time() + (WAIT_S if requester.may_come(query) else 0.0)
+        while True:
+            addresses = find(query, requester.owner, self._tasks_of(query))
+            if addresses or trio.current_time() >= deadline:
+                return addresses
+            await trio.sleep(POLL_S)
+
+    async def _forward(self, question: Question, message: bytes, bytes_max: int) -> bytes:
+        upstream = self._upstream()
+        response = await self._forwarder.forward(upstream, message, tcp=bytes_max > messages.DATAGRAM_BYTES_MAX)
+        code = messages.SERVER_FAILED if upstream else messages.REFUSED
+        return response or messages.answer(question, code)
+
+    async def _serve_datagrams(self, socket: trio.socket.SocketType, nursery: trio.Nursery) -> None:
+        async def reply(message: bytes, source: tuple[str, int]) -> None:
+            answer = await self.answer(message, source[0], messages.DATAGRAM_BYTES_MAX)
+            if answer is not None:
+                with suppress(OSError):
+                    await socket.sendto(answer, source)
+
+        with socket:
+            while True:
+                try:
+                    message, source = await socket.recvfrom(4096)
+                except OSError:
+                    continue  # an answer that could not be delivered
+                nursery.start_soon(reply, message, source)
+
+    async def _serve_streams(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
+        async def take(stream: trio.SocketStream) -> None:
+            async with stream:
+                with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):  # it may be gone already
+                    await self._talk(stream, stream.socket.getpeername()[0])
+
+        await trio.serve_listeners(take, [listener], handler_nursery=nursery)
+
+    async def _talk(self, stream: trio.SocketStream, source: str) -> None:
+        requester, scope = self._requester_at(source), trio.CancelScope()
+        place = self._streams.take(requester.owner, source, scope.cancel) if requester is not None else None
+        if place is None:
+            return
+        try:
+            with scope:
+                await self._answer_pipelined(stream, source)
+        finally:
+            self._streams.leave(place)
+
+    async def _answer_pipelined(self, stream: trio.SocketStream, source: str) -> None:
+        """Answer all queries of a TCP connection (RFC 7766). glibc sends its A and AAAA queries over one connection."""
+        slots, sending = trio.Semaphore(PIPELINED_MAX), trio.Lock()
+
+        async def reply(message: bytes) -> None:
+            response = await self.answer(message, source, STREAM_BYTES_MAX)
+            if response is None:
+                nursery.cancel_scope.cancel()
+                return
+            try:
+                async with sending:
+                    await send_message(stream, response)
+            except trio.BrokenResourceError:  # The client has disconnected.
+                nursery.cancel_scope.cancel()
+            slots.release()
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                nursery.cancel_scope.deadline = trio.current_time() + STREAM_TIMEOUT_S
+                await slots.acquire()
+                try:
+                    message = await receive_message(stream)
+                except trio.BrokenResourceError:
+                    break
+                if not message:
+                    break
+                nursery.start_soon(reply, message)
+
+
+async def _open_free(addresses: Sequence[str]) -> tuple[int, _Opened]:
+    for port in (PORT, *OTHER_PORTS):
+        try:
+            return port, await _open(addresses, port)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+    raise OSError(errno.EADDRINUSE, f"ports {PORT} and {OTHER_PORTS[0]} to {OTHER_PORTS[-1]} are taken")
+
+
+async def _open(addresses: Iterable[str], port: int) -> _Opened:
+    """Open a port at all of these addresses, by UDP and TCP, or at none. Raises OSError."""
+    opened = []
+    with ExitStack() as undo:
+        for address in addresses:
+            family = trio.socket.AF_INET6 if ":" in address else trio.socket.AF_INET
+            datagrams = undo.enter_context(trio.socket.socket(family, trio.socket.SOCK_DGRAM))
+            await datagrams.bind((address, port))
+            (listener,) = await trio.open_tcp_listeners(port, host=address)
+            undo.callback(listener.socket.close)
+            opened.append((datagrams, listener))
+        undo.pop_all()
+    return opened
+
+
+class HostsServers:
+    """The DNS servers in the host's resolv.conf, read again when it changes, as after a change of network or VPN."""
+
+    def __init__(self, own: Iterable[str]) -> None:
+        self._own = frozenset(own)
+        self._read_at = -1
+        self._servers: list[str] = []
+
+    def __call__(self) -> list[str]:
+        """Return them; none where the host has none."""
+        try:
+            changed_at = RESOLV_CONF.stat().st_mtime_ns
+            if changed_at != self._read_at:
+                self._servers = upstream_of(RESOLV_CONF.read_text(errors="replace"), self._own)
+                self._read_at = changed_at
+        except FileNotFoundError:
+            self._servers = []
+        return self._servers
+
+
+def upstream_of(text: str, own: Iterable[str]) -> list[str]:
+    """Return the servers in a resolv.conf, without this resolver itself."""
+    servers = []
+    for line in text.splitlines():
+        words = line.split()
+        if words[:1] == ["nameserver"] and len(words) > 1 and words[1] not in own:
+            with suppress(ValueError):
+                servers.append(str(ip_address(words[1])))
+    return servers[:3]

@@ -1,0 +1,65 @@
+"""Has Docker's rules let containers' packets pass: beside it this host drops all forwarded packets that no rule names.
+
+Docker has a chain for the rules of others, which it never changes, and asks it first. What containers send to Docker's
+own networks goes back to Docker's rules, which know what is published there.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable, Iterator
+
+from node.base.host.preflight.firewall import FORWARDED_MARK
+from node.containers.network.bridges import NetworkError, has_interface, run
+
+LINK, CHAIN = "docker0", "DOCKER-USER"
+PROGRAMS = ("iptables", "ip6tables")
+"""They know whether Docker's rules are tables of nftables or of iptables-legacy."""
+FORWARDED = f"-m mark --mark {FORWARDED_MARK} -j ACCEPT"
+"""Accepts connections to published ports that are forwarded to another node. Accepting all translated connections would
+bypass the operator's own rules for Docker's published ports."""
+
+
+def let_through(bridges: Iterable[str]) -> bool:
+    """Add what is missing in Docker's chain, if there is one; return whether anything was. Raises NetworkError."""
+    changed, groups = False, [*([*_rules(bridge)] for bridge in bridges), [FORWARDED]]
+    for program, present in _chains() if has_interface(LINK) else ():
+        for rules in groups:
+            if not all(f"-A {CHAIN} {rule}" in present for rule in rules):
+                _remove(program, present, rules)
+                for rule in reversed(rules):
+                    run(program, "-w", "-I", CHAIN, *rule.split())
+                changed = True
+    return changed
+
+
+def remove(bridges: Iterable[str]) -> None:
+    """Take the rules back. Raises NetworkError."""
+    rules = [*(rule for bridge in bridges for rule in _rules(bridge)), FORWARDED]
+    for program, present in _chains():
+        _remove(program, present, rules)
+
+
+def _remove(program: str, present: Iterable[str], rules: Iterable[str]) -> None:
+    for rule in rules:
+        if f"-A {CHAIN} {rule}" in present:
+            run(program, "-w", "-D", CHAIN, *rule.split())
+
+
+def _chains() -> Iterator[tuple[str, list[str]]]:
+    """Yield the programs that know Docker's chain, each with its rules."""
+    for program in PROGRAMS:
+        if shutil.which(program) is not None:
+            try:
+                present = run(program, "-w", "-S", CHAIN).splitlines()
+            except NetworkError:  # there is no such chain
+                continue
+            yield program, present
+
+
+def _rules(bridge: str) -> Iterator[str]:
+    """Yield the rules in their order, as iptables prints them."""
+    yield f"-o {bridge} -j ACCEPT"
+    yield f"-i {bridge} -o docker+ -j RETURN"
+    yield f"-i {bridge} -o br-+ -j RETURN"
+    yield f"-i {bridge} -j ACCEPT"

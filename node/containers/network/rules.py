@@ -1,0 +1,435 @@
+"""Writes the nftables rules of one node's containers as text. Pure; nftables.py loads it.
+
+There are two tables of the same name, because the kernel wants one for each kind of hook. Nothing else of the host's is
+touched, and both are removed with the node's network. When containers come and go only the elements of sets change,
+never the rules. So neither a packet nor a start costs more when there are more containers.
+
+    bridge NAME   what passes between two containers of one bridge: a container speaks with its own addresses alone,
+                  keeps to its rate, and reaches those of its owner, or who is open to all
+    inet NAME     what is routed: the same between bridges and nodes, published ports, what may reach the host, and
+                  the classes of what leaves it
+
+Containers of one owner share a mark. The kernel looks up the mark of a packet's source, then whether the pair (mark,
+destination) is known. The mark is cleared before the packet goes on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import IPv6Address
+
+import msgspec
+
+from node.base.host.preflight.firewall import FORWARDED_MARK
+from node.containers.network.pools import Range
+from node.containers.network.records import Attachment, Interface
+from node.containers.network.services.service_addresses import POOL, AddressRoutes, address_rules
+from node.containers.network.services.service_ports import HURRY, Routes, chains_changed, routes_changed
+
+RATE_BURST_MIN_BYTES = 128 << 10
+"""Must exceed the largest packet that a bridge may carry in one piece (64 KiB), or nothing would pass."""
+
+
+NAMES_PORT = 53
+PUBLISHED = "0xf0f0ca00"
+"""The mark of packets from a container to a published port of another one on the same bridge. With br_netfilter these
+are bridged, and the bridge's table can't check their connection. No owner has this mark, because user ids end below
+it."""
+ASKING = "limit rate over 1000/second burst 1000 packets"
+"""Limits the DNS questions of one owner's containers: more would fill the queue that all owners share."""
+REFUSE = "iifname @bridges SERVICE_IP daddr SERVICE_POOL jump refuse"
+"""Answers who asks a service without instances. Best before packets are routed: this host may have no route."""
+EARLY_REFUSAL = "chain refuse { type filter hook prerouting priority 0; reject; }"
+"""What kernels have to take for that."""
+ROUTED = """ip daddr @hosts4 accept
+    ip6 daddr @hosts6 accept"""
+"""Rules for when other nodes see containers' own addresses, and can tell them from the hosts."""
+
+
+@dataclass(frozen=True, slots=True)
+class RuleContext:
+    """What the rules need to know beside the containers. `hosts`: addresses of the cluster's nodes themselves.
+
+    `closed`: ports of the nodes that no container may ever reach; `inside`: a port at the gateways that all may reach.
+
+    `names_port`: where names are answered at the gateways, if the host's programs have port 53 for themselves.
+
+    `hurries`: whether the kernel can forget early where an unanswered connection leads; `refuses`: whether it can
+    refuse packets before they are routed. `services`: the network of
+    services' own addresses.
+    """
+
+    table: str
+    bridges: tuple[str, ...]
+    ranges: tuple[Range, ...]
+    published: range
+    routed: bool = False
+    closed: tuple[int, ...] = ()
+    inside: int = 0
+    names_port: int = NAMES_PORT
+    hurries: bool = False
+    refuses: bool = False
+    services: str = POOL
+    pools4: tuple[str, ...] = ()
+    pools6: tuple[str, ...] = ()
+    hosts4: tuple[str, ...] = ()
+    hosts6: tuple[str, ...] = ()
+
+
+class RemoteContainer(msgspec.Struct, frozen=True):
+    """A container of another node whose owner also has some here; `mark` is that owner's on this node."""
+
+    mark: int
+    address: str
+    address6: str = ""
+
+
+def all_rules(
+    context: RuleContext,
+    attachments: Iterable[Attachment],
+    remotes: Iterable[RemoteContainer],
+    routes: Routes | None = None,
+    addresses: AddressRoutes | None = None,
+) -> str:
+    begin = [f"table {family} {context.table} {{}}\ndelete table {family} {context.table}" for family in FAMILIES]
+    elements = [text for each in attachments for text in _elements(context.table, each)]
+    others = [
+        *_remote("add", context.table, remotes),
+        services_changed(context, ({}, {}), (routes or {}, addresses or {})),
+    ]
+    return "\n".join([*begin, _bridge(context), _inet(context), *elements, *others])
+
+
+def probe(table: str, part: str) -> str:
+    """Return a text that changes nothing, and that kernels refuse which can't have this part of a table."""
+    return f"table inet {table}_probe {{{part}\n}}\ndelete table inet {table}_probe"
+
+
+def remove_all(table: str) -> str:
+    """Return a text that removes everything, whether or not it is there."""
+    return "\n".join(f"table {family} {table} {{}}\ndelete table {family} {table}" for family in FAMILIES)
+
+
+def added(table: str, attachment: Attachment) -> str:
+    return "\n".join(_elements(table, attachment))
+
+
+def removed(table: str, attachment: Attachment) -> str:
+    lines = [line.replace("add", "delete", 1) for line in _elements(table, attachment)]
+    return "\n".join(line.partition("{")[0] if line.startswith("delete limit") else line for line in reversed(lines))
+
+
+def unpublished(table: str, attachment: Attachment) -> str:
+    """Return a text that removes only a container's published ports."""
+    return "\n".join(line.replace("add", "delete", 1) for line in _published(table, attachment))
+
+
+def remotes_changed(table: str, gone: Iterable[RemoteContainer], come: Iterable[RemoteContainer]) -> str:
+    return "\n".join([*_remote("delete", table, gone), *_remote("add", table, come)])
+
+
+def services_changed(
+    context: RuleContext, before: tuple[Routes, AddressRoutes], after: tuple[Routes, AddressRoutes]
+) -> str:
+    """Return a text that updates where published ports and services' addresses lead."""
+    rules = partial(address_rules, hurries=context.hurries)
+    addresses = chains_changed(context.table, "addresses", before[1], after[1], rules)
+    return "\n".join([routes_changed(context.table, before[0], after[0], hurries=context.hurries), *addresses])
+
+
+def cluster_changed(context: RuleContext) -> str:
+    members = {"pools4": context.pools4, "pools6": context.pools6, "hosts4": context.hosts4, "hosts6": context.hosts6}
+    lines = [f"flush set inet {context.table} {name}" for name in members]
+    lines += [
+        f"add element inet {context.table} {name} {{ {', '.join(sorted(set(values)))} }}"
+        for name, values in members.items()
+        if values
+    ]
+    return "\n".join(lines)
+
+
+FAMILIES = ("bridge", "inet")
+OWNERS = """
+  map owner4 { type ipv4_addr : mark; }
+  map owner6 { type ipv6_addr : mark; }
+  set peers4 { type mark . ipv4_addr; }
+  set peers6 { type mark . ipv6_addr; }
+  set open4 { type ipv4_addr; }
+  set open6 { type ipv6_addr; }"""
+BRIDGE = """
+  set ports { type ifname; }
+  set macs { type ifname . ether_addr; }
+  set bound4 { type ifname . ipv4_addr; }
+  set bound6 { type ifname . ipv6_addr; }
+  map rates { type ifname : limit; }
+  chain speak {
+    type filter hook prerouting priority -300; policy accept;
+    iifname != @ports accept
+    iifname . ether saddr != @macs drop
+    limit name iifname map @rates drop
+    iifname . arp saddr ip != @bound4 drop
+    iifname . ip saddr != @bound4 drop
+    icmpv6 type { nd-router-advert, nd-redirect } drop
+    ip6 saddr :: icmpv6 type nd-neighbor-solicit accept
+    iifname . ip6 saddr != @bound6 drop
+    ether type != { arp, ip, ip6 } drop
+  }
+  chain between {
+    type filter hook forward priority 0; policy accept;
+    iifname != @ports accept
+    oifname != @ports accept
+    ether type arp accept
+    meta mark PUBLISHED accept
+    icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+    meta mark set ip saddr map @owner4 meta mark . ip daddr @peers4 meta mark set 0 accept
+    meta mark set ip6 saddr map @owner6 meta mark . ip6 daddr @peers6 meta mark set 0 accept
+    ip daddr @open4 meta l4proto { tcp, icmp } accept
+    ip6 daddr @open6 meta l4proto { tcp, icmpv6 } accept
+    ip saddr @open4 tcp flags & (syn | ack) != syn accept
+    ip saddr @open4 icmp type echo-reply accept
+    ip6 saddr @open6 tcp flags & (syn | ack) != syn accept
+    ip6 saddr @open6 icmpv6 type echo-reply accept
+    drop
+  }"""
+INET = """
+  map published4 { type inet_proto . inet_service : ipv4_addr . inet_service; }
+  map published6 { type inet_proto . inet_service : ipv6_addr . inet_service; }
+  set pools4 { type ipv4_addr; flags interval; }
+  set pools6 { type ipv6_addr; flags interval; }
+  set hosts4 { type ipv4_addr; }
+  set hosts6 { type ipv6_addr; }
+  map services { type inet_proto . inet_service : verdict; }
+  map addresses { type SERVICE_TYPE : verdict; }
+  set remote4 { type ipv4_addr . inet_service; }
+  set remote6 { type ipv6_addr . inet_service; }
+  map classes4 { type ipv4_addr : classid; }
+  map classes6 { type ipv6_addr : classid; }
+  chain classify {
+    type filter hook postrouting priority 0; policy accept;
+    meta priority set ip saddr map @classes4
+    meta priority set ip6 saddr map @classes6
+    meta mark FORWARDED_MARK meta mark set 0
+  }
+  chain fit {
+    type filter hook forward priority -150; policy accept;
+    iifname @bridges tcp flags syn tcp option maxseg size set rt mtu
+    oifname @bridges tcp flags syn tcp option maxseg size set rt mtu
+  }
+  chain forwarded {
+    type filter hook forward priority -20; policy accept;
+    iifname @bridges accept
+    oifname @bridges accept
+    ct status dnat ct reply ip saddr @hosts4 meta mark set FORWARDED_MARK
+    ct status dnat ct reply ip saddr @pools4 meta mark set FORWARDED_MARK
+    ct status dnat ct reply ip6 saddr @hosts6 meta mark set FORWARDED_MARK
+    ct status dnat ct reply ip6 saddr @pools6 meta mark set FORWARDED_MARK
+  }
+  chain arrive {
+    type nat hook prerouting priority -100; policy accept;
+    NAMES_ELSEWHERE
+    NAMES_STAY
+    iifname @bridges SERVICE_IP daddr vmap @addresses
+    fib daddr type local dnat ip to meta l4proto . th dport map @published4
+    fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
+    fib daddr type local meta l4proto . th dport vmap @services
+  }
+  chain hairpin {
+    type filter hook prerouting priority -90; policy accept;
+    iifname @bridges ct status dnat meta mark set PUBLISHED
+    EARLY
+  }
+  chain leave {
+    type nat hook output priority -100; policy accept;
+    SERVICE_IP daddr vmap @addresses
+    oifname "lo" ip daddr 127.0.0.0/8 accept
+    ip6 daddr ::1 accept
+    NAMES_STAY
+    fib daddr type local dnat ip to meta l4proto . th dport map @published4
+    fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
+    fib daddr type local meta l4proto . th dport vmap @services
+  }
+  chain asked {
+    type filter hook output priority 0; policy accept;
+    SERVICE_IP daddr SERVICE_POOL jump refuse
+  }
+  chain depart {
+    type nat hook postrouting priority 100; policy accept;
+    SERVICE_IP saddr @SERVICE_GATEWAYS ct status dnat oifname != @bridges masquerade
+    ip saddr @pools4 ct status dnat oifname @bridges masquerade
+    ip6 saddr @pools6 ct status dnat oifname @bridges masquerade
+    ct original SERVICE_IP daddr SERVICE_POOL SERVICE_IP daddr @SERVICE_POOLS accept
+    ct status dnat ip daddr . th dport @remote4 masquerade
+    ct status dnat ip6 daddr . th dport @remote6 masquerade
+    ROUTED
+    ip saddr @own4 ip daddr != @pools4 oifname != @bridges masquerade
+    ip6 saddr @own6 ip6 daddr != @pools6 oifname != @bridges masquerade
+  }
+  set asking { type mark; size 65535; flags dynamic,timeout; timeout 1m; }
+  chain host {
+    type filter hook input priority -10; policy accept;
+    iifname "lo" accept
+    iifname @bridges udp dport NAMES_PORT meta mark set ip saddr map @owner4 update @asking { meta mark ASKING } drop
+    iifname @bridges udp dport NAMES_PORT meta mark set ip6 saddr map @owner6 update @asking { meta mark ASKING } drop
+    iifname @bridges jump of_container
+    ip saddr @pools4 jump of_container
+    ip6 saddr @pools6 jump of_container
+  }
+  chain of_container {
+    ct state established,related accept
+    iifname @bridges ip daddr @gateways4 meta l4proto { tcp, udp } th dport NAMES_PORT accept
+    iifname @bridges ip6 daddr @gateways6 meta l4proto { tcp, udp } th dport NAMES_PORT accept
+    INSIDE
+    icmp type echo-request limit rate 50/second accept
+    icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+    icmpv6 type echo-request limit rate 50/second accept
+    drop
+  }
+  chain between {
+    type filter hook forward priority -10; policy accept;
+    ct state established,related accept
+    LATE
+    ct original SERVICE_IP daddr SERVICE_POOL goto apart
+    ct status dnat accept
+    goto apart
+  }
+  chain refuse {
+    meta l4proto tcp reject with tcp reset
+    reject
+  }
+  chain apart {
+    oifname @bridges jump to_container
+    iifname @bridges ip daddr @hosts4 jump to_host
+    iifname @bridges ip6 daddr @hosts6 jump to_host
+  }
+  chain to_container {
+    icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+    iifname != @bridges ip saddr @hosts4 accept
+    iifname != @bridges ip6 saddr @hosts6 accept
+    meta mark set ip daddr map @owner4 meta mark . ip saddr @peers4 meta mark set 0 accept
+    meta mark set ip6 daddr map @owner6 meta mark . ip6 saddr @peers6 meta mark set 0 accept
+    ip saddr @pools4 ip daddr @open4 meta l4proto { tcp, icmp } accept
+    ip6 saddr @pools6 ip6 daddr @open6 meta l4proto { tcp, icmpv6 } accept
+    drop
+  }"""
+
+
+def _bridge(context: RuleContext) -> str:
+    bridge = BRIDGE.replace("PUBLISHED", PUBLISHED)
+    return f"table bridge {context.table} {{{OWNERS}{bridge}\n}}"
+
+
+def _inet(context: RuleContext) -> str:
+    ranges = context.ranges
+    fixed = (
+        ("bridges", "ifname", "", [f'"{name}"' for name in context.bridges]),
+        ("own4", "ipv4_addr", "flags interval;", [str(each.network) for each in ranges]),
+        ("own6", "ipv6_addr", "flags interval;", [str(each.network6) for each in ranges if each.network6]),
+        ("gateways4", "ipv4_addr", "", [each.gateway for each in ranges]),
+        ("gateways6", "ipv6_addr", "", [each.gateway6 for each in ranges if each.network6]),
+    )
+    sets = "".join(
+        f"\n  set {name} {{ type {kind}; {flags} {_members(values)} }}" for name, kind, flags, values in fixed
+    )
+    ports = f"{context.published.start}-{context.published.stop - 1}"
+    closed = ", ".join(map(str, context.closed))
+    never = f"meta l4proto {{ tcp, udp }} th dport {{ {closed} }} drop" if closed else ""
+    to_host = f"""
+  chain to_host {{
+    {never}
+    icmp type echo-request accept
+    icmpv6 type echo-request accept
+    meta l4proto {{ tcp, udp }} th dport {ports} accept
+    drop
+  }}"""
+    chains = INET.replace("ROUTED", ROUTED if context.routed else "").replace("PUBLISHED", PUBLISHED)
+    chains = chains.replace("FORWARDED_MARK", FORWARDED_MARK)
+    version = "6" if ":" in context.services else "4"
+    chains = chains.replace("ASKING", ASKING).replace("SERVICE_TYPE", f"ipv{version}_addr")
+    early, late = (REFUSE, "") if context.refuses else ("", REFUSE)
+    chains = chains.replace("EARLY", early).replace("LATE", late)
+    chains = chains.replace("SERVICE_GATEWAYS", f"gateways{version}")
+    chains = chains.replace("SERVICE_POOLS", f"pools{version}").replace("SERVICE_POOL", context.services)
+    chains = chains.replace("SERVICE_IP", "ip6" if version == "6" else "ip")
+    inside = f"iifname @bridges ip daddr @gateways4 tcp dport {context.inside} accept" if context.inside else ""
+    chains = chains.replace("INSIDE", inside)
+    chains = chains.replace("NAMES_ELSEWHERE", "\n    ".join(_names_elsewhere(context)))
+    chains = chains.replace("NAMES_STAY", "\n    ".join(_names_stay()))
+    chains = chains.replace("NAMES_PORT", str(context.names_port))
+    hurry = HURRY if context.hurries else ""
+    return f"table inet {context.table} {{{OWNERS}{hurry}{sets}{to_host}{chains}\n}}\n{cluster_changed(context)}"
+
+
+def _names_elsewhere(context: RuleContext) -> Iterator[str]:
+    """Lead questions for names to the port where they are answered."""
+    gateways = (each for range_ in context.ranges for each in (range_.gateway, range_.gateway6) if each)
+    for each in gateways if context.names_port != NAMES_PORT else ():
+        family, at = ("ip6", f"[{each}]") if ":" in each else ("ip", each)
+        asked = f"iifname @bridges {family} daddr {each} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT}"
+        yield f"{asked} dnat {family} to {at}:{context.names_port}"
+
+
+def _names_stay() -> Iterator[str]:
+    """Keep questions for names from a service that publishes their port."""
+    for family, gateways in (("ip", "gateways4"), ("ip6", "gateways6")):
+        yield f"{family} daddr @{gateways} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} accept"
+
+
+def _members(values: list[str]) -> str:
+    return f"elements = {{ {', '.join(values)} }};" if values else ""
+
+
+def _elements(table: str, attachment: Attachment) -> Iterator[str]:
+    """Write one command a line, so that single lines can be reversed."""
+    mark = attachment.owner_mark
+    for interface in attachment.interfaces:
+        yield from _on_bridge(table, interface)
+        for version, address in (("4", interface.address), ("6", interface.address6)):
+            for family in FAMILIES if address else ():
+                yield f"add element {family} {table} owner{version} {{ {address} : {mark} }}"
+                yield f"add element {family} {table} peers{version} {{ {mark} . {address} }}"
+                if family == "inet" and attachment.traffic_class:
+                    yield f"add element inet {table} classes{version} {{ {address} : {attachment.traffic_class} }}"
+                if attachment.open:
+                    yield f"add element {family} {table} open{version} {{ {address} }}"
+    yield from _published(table, attachment)
+    if attachment.rate_out:
+        first = attachment.interfaces[0]
+        burst = max(RATE_BURST_MIN_BYTES, attachment.rate_out // 10)
+        limit = f"rate over {attachment.rate_out} bytes/second burst {burst} bytes"
+        yield f"add limit bridge {table} {first.host_end} {{ {limit}; }}"
+        yield f'add element bridge {table} rates {{ "{first.host_end}" : "{first.host_end}" }}'
+
+
+def _published(table: str, attachment: Attachment) -> Iterator[str]:
+    first = attachment.interfaces[0]
+    for port in attachment.ports:
+        key = f"{port.protocol} . {port.host_port}"
+        yield f"add element inet {table} published4 {{ {key} : {first.address} . {port.port} }}"
+        if first.address6:
+            yield f"add element inet {table} published6 {{ {key} : {first.address6} . {port.port} }}"
+
+
+def _on_bridge(table: str, interface: Interface) -> Iterator[str]:
+    end = f'"{interface.host_end}"'
+    yield f"add element bridge {table} ports {{ {end} }}"
+    yield f"add element bridge {table} macs {{ {end} . {interface.mac} }}"
+    yield f"add element bridge {table} bound4 {{ {end} . {interface.address} }}"
+    yield f"add element bridge {table} bound6 {{ {end} . {link_local(interface.mac)} }}"
+    if interface.address6:
+        yield f"add element bridge {table} bound6 {{ {end} . {interface.address6} }}"
+
+
+def _remote(action: str, table: str, remotes: Iterable[RemoteContainer]) -> Iterator[str]:
+    for each in remotes:
+        yield f"{action} element inet {table} peers4 {{ {each.mark} . {each.address} }}"
+        if each.address6:
+            yield f"{action} element inet {table} peers6 {{ {each.mark} . {each.address6} }}"
+
+
+def link_local(mac: str) -> str:
+    """Return the link-local address that a kernel makes of a hardware address (RFC 4291, appendix A)."""
+    value = [int(byte, 16) for byte in mac.split(":")]
+    identifier = bytes([value[0] ^ 0x02, *value[1:3], 0xFF, 0xFE, *value[3:]])
+    return str(IPv6Address(b"\xfe\x80" + bytes(6) + identifier))

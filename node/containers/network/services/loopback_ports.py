@@ -1,0 +1,83 @@
+"""Services' published ports on loopback: `localhost:8088` on a node leads to the instances, too.
+
+The kernel's rules redirect every other address, but let no loopback packet leave the host. So the agent accepts these
+connections and copies their bytes. Only TCP; while the agent restarts nothing answers on loopback.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import count
+
+import trio
+
+from node.base import logs
+from node.containers.network.services.service_ports import Backend, Routes
+
+ADDRESSES = ("127.0.0.1", "::1")
+AT_ONCE_MAX = 256
+"""Connections to one port at one address."""
+CONNECT_S = 3.0
+READ_BYTES = 1 << 16
+
+log = logs.get("services")
+
+
+class LoopbackPorts:
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._backends: dict[int, tuple[Backend, ...]] = {}
+        self._scopes: dict[int, trio.CancelScope] = {}
+        self._turn = count()
+
+    def follow(self, routes: Routes) -> None:
+        """Take connections for the ports of these routes, and for no others any more."""
+        self._backends = {
+            port: (*route.four, *route.six) for (protocol, port), route in routes.items() if protocol == "tcp"
+        }
+        for port in set(self._scopes) - set(self._backends):
+            self._scopes.pop(port).cancel()
+        for port in set(self._backends) - set(self._scopes):
+            self._scopes[port] = trio.CancelScope()
+            self._nursery.start_soon(self._serve, port, self._scopes[port])
+
+    async def _serve(self, port: int, scope: trio.CancelScope) -> None:
+        with scope:
+            async with trio.open_nursery() as nursery:
+                for address in ADDRESSES:
+                    nursery.start_soon(self._listen, address, port)
+
+    async def _listen(self, address: str, port: int) -> None:
+        at_once = trio.Semaphore(AT_ONCE_MAX)
+
+        async def take(client: trio.SocketStream) -> None:
+            async with client, at_once:
+                await self._pass_on(client, port)
+
+        try:
+            await trio.serve_tcp(take, port, host=address)
+        except OSError as error:  # a program of the host has it, or there is no IPv6
+            log.info("a service's port is not served on loopback", address=address, port=port, why=str(error))
+
+    async def _pass_on(self, client: trio.SocketStream, port: int) -> None:
+        backends, turn = self._backends.get(port, ()), next(self._turn)
+        for place in range(len(backends)):
+            address, at = backends[(turn + place) % len(backends)]
+            with suppress(OSError), trio.move_on_after(CONNECT_S):
+                instance = await trio.open_tcp_stream(address, at)
+                break
+        else:
+            return
+        async with instance, trio.open_nursery() as nursery:
+            nursery.start_soon(_copy, client, instance, nursery.cancel_scope)
+            nursery.start_soon(_copy, instance, client, nursery.cancel_scope)
+
+
+async def _copy(source: trio.SocketStream, target: trio.SocketStream, both: trio.CancelScope) -> None:
+    """Copy bytes until one side ends; the other may still answer. An error on one side ends both."""
+    try:
+        while data := await source.receive_some(READ_BYTES):
+            await target.send_all(data)
+        await target.send_eof()
+    except (trio.BrokenResourceError, trio.ClosedResourceError):
+        both.cancel()

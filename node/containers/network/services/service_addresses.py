@@ -1,0 +1,114 @@
+"""The address that each service has for its life, and where it leads on this node.
+
+Every node makes the same address of a service's owner and name, without asking. It belongs to no container: this node
+translates it, for its own containers, to the service's ready instances in turn. The kernel keeps a connection with the
+instance that it began with. Pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from ipaddress import IPv4Network, IPv6Network
+
+import msgspec
+
+from node.containers.network.pools import PortKey
+from node.containers.network.services.service_ports import Backend, hurry, in_turn
+from scheduler.model.service import Instance
+
+POOL, POOL6 = "240.0.0.0/4", "fdf0:f0ca::/64"
+"""By default for nodes whose own addresses are IPv4, or IPv6. No network uses the first one."""
+POOL_SIZE_MIN = 1 << 16
+"""Many more than there can be services."""
+REMEMBERED = 8192
+
+
+class AddressRoute(msgspec.Struct, frozen=True):
+    """Where a service's address leads: `ports` to these places, all other ports to `instances`."""
+
+    instances: tuple[str, ...] = ()
+    ports: tuple[tuple[PortKey, tuple[Backend, ...]], ...] = ()
+
+    @property
+    def backends(self) -> Iterator[Backend]:
+        """Yield all that it leads to; port 0: every port."""
+        yield from ((each, 0) for each in self.instances)
+        yield from (each for _, places in self.ports for each in places)
+
+
+AddressRoutes = dict[str, AddressRoute]
+
+
+class ServiceAddresses:
+    def __init__(self, pool: IPv4Network | IPv6Network) -> None:
+        self._pool = pool
+        self._known: dict[str, str] = {}
+        self._taken: set[str] = set()
+        self.displaced: dict[str, int] = {}
+        """The steps of services that collided in the last `follow`. They must be stored in the definitions."""
+
+    def follow(self, steps: Mapping[str, int]) -> Mapping[str, str]:
+        """Assign addresses to services, given the oldest first and each with its stored `address_step`.
+
+        Each service has its own sequence of candidate addresses, and gets the first free one from its step on.
+        """
+        self._known, self._taken, self.displaced = {}, set(), {}
+        for key, stored in steps.items():
+            step, address = self._first_free(key, stored)
+            self._known[key] = address
+            self._taken.add(address)
+            if step != stored:
+                self.displaced[key] = step
+        return self._known
+
+    def of(self, key: str) -> str:
+        """Return a service's address, even if the service was created after the last `follow`."""
+        return self._known.get(key) or self._first_free(key, 0)[1]
+
+    def _first_free(self, key: str, step: int) -> tuple[int, str]:
+        while (address := _address(self._pool, key, step)) in self._taken:
+            step += 1
+        return step, address
+
+
+@lru_cache(REMEMBERED)
+def _address(pool: IPv4Network | IPv6Network, key: str, step: int) -> str:
+    digest = blake2b(f"{key}/{step}".encode(), digest_size=8).digest()
+    return str(pool[1 + int.from_bytes(digest, "big") % (pool.num_addresses - 2)])
+
+
+def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str, *, routed: bool) -> AddressRoute:
+    """Return where a service's address leads on the node `me`.
+
+    Where containers of other nodes can't be reached at their own addresses (not `routed`), those take only published
+    ports, by the number that they have in the container or at the nodes.
+    """
+    six = ":" in address
+    instances = [
+        next((each for each in instance.addresses if (":" in each) == six), "")
+        for node, instance in served
+        if routed or node == me
+    ]
+    own: dict[PortKey, set[Backend]] = {}
+    published: dict[PortKey, set[Backend]] = {}
+    for node, instance in served if not routed else ():
+        for port in instance.ports:
+            places = [(each, port.own) for each in instance.addresses] if node == me else [(port.address, port.at)]
+            at = {place for place in places if (":" in place[0]) == six}
+            own.setdefault((port.protocol, port.own), set()).update(at)
+            published.setdefault((port.protocol, port.port), set()).update(at)
+    ports = {key: tuple(sorted(places)) for key, places in {**published, **own}.items() if places}
+    return AddressRoute(tuple(sorted({each for each in instances if each})), tuple(sorted(ports.items())))
+
+
+def address_rules(address: str, route: AddressRoute, *, hurries: bool) -> Iterator[str]:
+    """Yield the rules of the chain that packets to a service's address pass."""
+    family = "ip6" if ":" in address else "ip"
+    if hurries:
+        yield hurry(family)
+    for (protocol, port), places in route.ports:
+        yield f"{protocol} dport {port} dnat {family} to {in_turn(f'{host} . {at}' for host, at in places)}"
+    if route.instances:
+        yield f"dnat {family} to {in_turn(route.instances)}"

@@ -1,0 +1,152 @@
+"""Published ports of services: routes connections at any node's port to ready instances.
+
+Pure: turns instances into routes, and routes into nftables text. Each port has a chain that picks the next instance for
+each connection: of this node's own, if it has any. Chains change as a whole, so no connection meets half a list. A
+connection that passes this node on its way to another one gets this node's address, so that the answer comes back the
+same way.
+
+The kernel forgets within a second where an unanswered connection leads. Clients try again after a second, and then get
+another instance, even before anybody knows that the first one's host is lost.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TypeVar
+
+import msgspec
+
+from node.containers.network.pools import PortKey
+from scheduler.model.service import Instance
+
+Backend = tuple[str, int]
+K = TypeVar("K", PortKey, str)
+V = TypeVar("V")
+
+
+class ServiceRoute(msgspec.Struct, frozen=True):
+    """Where connections to a port go, by version of IP. `remote`: those of them that are on other nodes."""
+
+    four: tuple[Backend, ...] = ()
+    six: tuple[Backend, ...] = ()
+    remote: tuple[Backend, ...] = ()
+
+
+Routes = dict[PortKey, ServiceRoute]
+
+HURRY = """
+  ct timeout hurry4 {
+    protocol tcp; l3proto ip; policy = { syn_sent : 1 };
+  }
+  ct timeout hurry6 {
+    protocol tcp; l3proto ip6; policy = { syn_sent : 1 };
+  }"""
+"""An additional part of the table, if the kernel supports it."""
+
+
+def routes_of(served: Mapping[str, Sequence[tuple[str, Instance]]], me: str) -> Routes:
+    """Return the routes to the ready instances, by node. A port that two services publish is the older one's."""
+    by_port: dict[PortKey, list[tuple[str, Backend]]] = {}
+    ordered = sorted((each for each in served.values() if each), key=lambda each: each[0][1].born)
+    for instances in ordered:
+        taken = set(by_port)
+        for node, instance in instances:
+            closed = {(each.protocol, each.port) for each in instance.ports if each.local and node != me}
+            for key, backend in backends_of(instance, here=node == me):
+                if key not in taken and key not in closed:
+                    by_port.setdefault(key, []).append((node, backend))
+    return {key: _route(backends, me) for key, backends in by_port.items()}
+
+
+def udp_backends(routes: Routes) -> dict[int, set[Backend]]:
+    """Return the backends of each published UDP port."""
+    return {port: {*route.four, *route.six} for (protocol, port), route in routes.items() if protocol == "udp"}
+
+
+def backends_of(instance: Instance, *, here: bool) -> Iterator[tuple[PortKey, Backend]]:
+    """Yield the addresses of an instance's ports, one for each IP version. On other nodes these are published ports."""
+    seen = set()
+    for port in instance.ports:
+        places = [(address, port.own) for address in instance.addresses] if here else [(port.address, port.at)]
+        for address, at in places:
+            key = (port.protocol, port.port, ":" in address)
+            if address and key not in seen:
+                seen.add(key)
+                yield (port.protocol, port.port), (address, at)
+
+
+def _route(pairs: Iterable[tuple[str, Backend]], me: str) -> ServiceRoute:
+    """Lead to this node's own instances where it has some: they see the client's address."""
+    backends = sorted({(backend, node) for node, backend in pairs})
+    backends = [each for each in backends if each[1] == me] or backends
+    return ServiceRoute(
+        four=tuple(each for each, _ in backends if ":" not in each[0]),
+        six=tuple(each for each, _ in backends if ":" in each[0]),
+        remote=tuple(each for each, node in backends if node != me),
+    )
+
+
+def routes_changed(table: str, before: Routes, after: Routes, *, hurries: bool = False) -> str:
+    """Return a text that updates the routes in the kernel. A port without instances looks unpublished.
+
+    `hurries`: the table has HURRY.
+    """
+
+    def rules(key: PortKey, route: ServiceRoute) -> Iterator[str]:
+        for version, family, backends in (("ipv4", "ip", route.four), ("ipv6", "ip6", route.six)):
+            if backends:
+                if hurries and key[0] == "tcp":
+                    yield hurry(family)
+                places = in_turn(f"{address} . {at}" for address, at in backends)
+                yield f"meta nfproto {version} meta l4proto {key[0]} dnat {family} to {places}"
+
+    lines = [*chains_changed(table, "services", before, after, rules)]
+    remote = {backend for route in after.values() for backend in route.remote}
+    if remote != {backend for route in before.values() for backend in route.remote}:
+        lines += _remote(table, remote)
+    return "\n".join(lines)
+
+
+def chains_changed(
+    table: str, choice: str, before: Mapping[K, V], after: Mapping[K, V], rules: Callable[[K, V], Iterable[str]]
+) -> Iterator[str]:
+    """Yield what updates the chains that the map `choice` leads to, one for each key; each changes as a whole."""
+    for key in before.keys() - after.keys():
+        element, chain = _names(choice, key)
+        yield f"delete element inet {table} {choice} {{ {element} }}"
+        yield f"flush chain inet {table} {chain}"
+        yield f"delete chain inet {table} {chain}"
+    for key, route in after.items():
+        if before.get(key) != route:
+            element, chain = _names(choice, key)
+            yield f"add chain inet {table} {chain}"
+            yield f"flush chain inet {table} {chain}"
+            yield from (f"add rule inet {table} {chain} {rule}" for rule in rules(key, route))
+            yield f"add element inet {table} {choice} {{ {element} : jump {chain} }}"
+
+
+def _names(choice: str, key: PortKey | str) -> tuple[str, str]:
+    element = key if isinstance(key, str) else f"{key[0]} . {key[1]}"
+    return element, f"{choice}_{re.sub(r'[^0-9a-z]', '_', element)}"
+
+
+def in_turn(places: Iterable[str]) -> str:
+    """Return the expression that chooses the next of some places for each connection."""
+    numbered = [f"{number} : {place}" for number, place in enumerate(places)]
+    return f"numgen inc mod {len(numbered)} map {{ {', '.join(numbered)} }}"
+
+
+def hurry(family: str) -> str:
+    """Return the rule that has the kernel forget soon where an unanswered connection leads."""
+    version = "6" if family == "ip6" else "4"
+    return f'meta nfproto ipv{version} meta l4proto tcp ct timeout set "hurry{version}"'
+
+
+def _remote(table: str, remote: Iterable[Backend]) -> Iterator[str]:
+    for version in ("4", "6"):
+        places = sorted(each for each in remote if (":" in each[0]) == (version == "6"))
+        yield f"flush set inet {table} remote{version}"
+        if places:
+            elements = ", ".join(f"{address} . {at}" for address, at in places)
+            yield f"add element inet {table} remote{version} {{ {elements} }}"

@@ -1,0 +1,267 @@
+"""A container's directory on disk: the files that the agent and the container's supervisor share.
+
+Owns: names, formats and atomicity of those files. May not know: processes, LXC, trio.
+
+    spec        the ContainerSpec (JSON), by the agent; flocked by the supervisor from before its first instruction
+                until its end
+    changed     the spec with limits changed while it ran, if they were; the only one of a task that left a range
+    orders      what the supervisor must know, "key value" lines, written by the agent before the start: when to end it,
+                and what control groups to make
+    command     what it runs, where that is in another's container (lxc/warm_containers.py)
+    supervisor  its pid, and the boot that pid belongs to
+    running     written when the command is being executed
+    stop, lease orders to a running supervisor, SIGHUP has it look: a grace in ms; a deadline in ms of CLOCK_BOOTTIME
+                a supervisor that gets SIGTERM ends its container in order, as lost: the host is being shut down
+    signal, time_limit      more such orders, which it removes as it carries them out; the limit in ms from the start
+    exit        how it ended; once there, never changed. Not synced: a power loss takes the container along, and its
+                home starts a new attempt
+    stdout, stdout.OFFSET, reader.stdout, stderr, ...      see logs.py
+
+What the supervisor says by a file's presence (supervisor, running, exit) it writes under that name with a dot, perhaps
+over what lies there, and renames.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import shutil
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from node.base.host.boot import boot_id
+from node.base.host.durable_file import write_all
+from node.containers.runtime.protocol import Exit
+from node.containers.runtime.spec import ContainerSpec
+
+EXIT_BYTES_MAX = 1024
+FIELDS_BYTES_MAX = 16 * 1024
+REMOVED = ".removed"
+
+
+class ContainerDirectory:
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.name = path.name
+
+    def exists(self) -> bool:
+        return os.path.isdir(self.path)
+
+    def create(self, spec: ContainerSpec, spare: Path | None = None) -> None:
+        """Make the directory. `spare`: an old one to use again (directory_pool.py). Raises FileExistsError, OSError."""
+        if spare is None:
+            self.path.mkdir()
+            self._begin(spec)
+        elif self.exists():
+            raise FileExistsError(self.path)
+        else:
+            ContainerDirectory(spare)._begin(spec)
+            os.rename(spare, self.path)
+        # A container's root may only pass through: whatever the agent's umask is, and whoever made the spare.
+        self.path.chmod(0o711)
+
+    def _begin(self, spec: ContainerSpec) -> None:
+        self.write_once(".exit", b" " * EXIT_BYTES_MAX)  # reserves space now, in case the disk is full then
+        self.write_once("spec", msgspec.json.encode(spec, enc_hook=str))
+
+    def write_once(self, name: str, content: bytes) -> None:
+        """Write a file that is not read before the agent's next step.
+
+        It overwrites what an earlier container left: a truncated file would be written to the disk when it is closed.
+        """
+        descriptor = os.open(f"{self.path}/{name}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            write_all(descriptor, content)
+            os.ftruncate(descriptor, len(content))
+        finally:
+            os.close(descriptor)
+
+    def write(self, name: str, content: bytes) -> None:
+        """Write a file as a whole or not at all."""
+        temporary = self.path / f".{name}.new"
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        try:
+            write_all(descriptor, content)
+        finally:
+            os.close(descriptor)
+        temporary.replace(self.path / name)
+
+    def write_orders(self, orders: Iterable[tuple[str, object]], name: str = "orders") -> None:
+        self.write_once(name, "".join(f"{key} {value}\n" for key, value in orders).encode())
+
+    def write_changed(self, spec: ContainerSpec) -> None:
+        """Write the changed spec to a file of its own, because the first one is locked."""
+        self.write("changed", msgspec.json.encode(spec, enc_hook=str))
+
+    def spec(self) -> ContainerSpec | None:
+        for name in ("changed", "spec"):
+            with suppress(OSError, msgspec.MsgspecError, ValueError):
+                return msgspec.json.decode((self.path / name).read_bytes(), type=ContainerSpec, dec_hook=_path)
+        return None
+
+    def exit(self) -> Exit | None:
+        fields = self._fields("exit")
+        return exit_of(fields) if fields.get("ended_unix_ms") else None
+
+    def write_exit(self, ending: Exit) -> None:
+        """Record an exit that the supervisor could not record. An existing one stays."""
+        if self.exit() is not None:
+            return
+        fields = {
+            "exit_code": -1 if ending.exit_code is None else ending.exit_code,
+            "started_unix_ms": int((ending.started_unix_s or 0) * 1000),
+            "ended_unix_ms": int((ending.ended_unix_s or time.time()) * 1000),
+            "error": (ending.error or "").replace("\n", " "),
+        }
+        self.write("exit", "".join(f"{key} {value}\n" for key, value in fields.items()).encode())
+
+    def started_unix_s(self) -> float | None:
+        text = self._fields("running").get("started_unix_ms")
+        return int(text) / 1000 if text else None
+
+    def former_cpu_ns(self) -> int:
+        """CPU time of the tasks that ran in its container before."""
+        return int(self._fields("running").get("former_cpu_ns", 0))
+
+    def write_lease(self, deadline_ms: int) -> None:
+        """Write the lease. On a full disk the old one is overwritten in place: both have the same length."""
+        text = b"%020d" % deadline_ms
+        try:
+            self.write("lease", text)
+        except OSError:
+            if self.lease_deadline_ms() is None:
+                raise
+            descriptor = os.open(self.path / "lease", os.O_WRONLY | os.O_CLOEXEC)
+            try:
+                write_all(descriptor, text)
+            finally:
+                os.close(descriptor)
+
+    def lease_deadline_ms(self) -> int | None:
+        with suppress(FileNotFoundError, ValueError):
+            return int((self.path / "lease").read_text())
+        return None
+
+    def supervisor_pid(self) -> int | None:
+        """The supervisor's pid; None if it is not known, not known yet, or of an earlier boot.
+
+        It belongs to a living process only while `is_locked`.
+        """
+        fields = self._fields("supervisor")
+        return int(fields["pid"]) if fields.get("boot") == boot_id() and "pid" in fields else None
+
+    def had_supervisor(self) -> bool:
+        return (self.path / "supervisor").exists()
+
+    def of_this_boot(self) -> bool:
+        return self._fields("supervisor").get("boot") in (None, boot_id())
+
+    def lock(self) -> int:
+        """Return a locked descriptor for the supervisor. Raises BlockingIOError if there is a supervisor already."""
+        descriptor = os.open(f"{self.path}/spec", os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            os.close(descriptor)
+            raise
+        return descriptor
+
+    def is_locked(self) -> bool:
+        """Whether a supervisor lives or is about to. The check takes a shared lock, so that checks can coincide."""
+        try:
+            descriptor = os.open(f"{self.path}/spec", os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return False
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        finally:
+            os.close(descriptor)
+        return False
+
+    def discard(self) -> None:
+        """Remove the directory. It is renamed first, so that an interrupted removal can be recognised."""
+        rubbish = self.path.with_name(f".{self.name}{REMOVED}")
+        with suppress(FileNotFoundError):
+            try:
+                self.path.rename(rubbish)
+            except OSError as error:
+                if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+                    raise
+                shutil.rmtree(rubbish, ignore_errors=True)
+                self.path.rename(rubbish)
+            _remove(rubbish)
+
+    def _fields(self, name: str) -> dict[str, str]:
+        try:
+            descriptor = os.open(f"{self.path}/{name}", os.O_RDONLY | os.O_CLOEXEC)
+        except (FileNotFoundError, NotADirectoryError):
+            return {}
+        try:
+            text = os.read(descriptor, FIELDS_BYTES_MAX).decode(errors="replace")
+        finally:
+            os.close(descriptor)
+        return {key: value for key, _, value in (line.partition(" ") for line in text.splitlines())}
+
+
+def _remove(path: Path) -> None:
+    """Files that a container may have written are removed by shutil, which is careful and slow."""
+    with os.scandir(path) as entries:
+        for entry in entries:
+            if entry.is_dir(follow_symlinks=False):
+                shutil.rmtree(entry.path)
+            else:
+                os.unlink(entry.path)
+    path.rmdir()
+
+
+def removed_name(name: str) -> str:
+    """Return whose directory this was, if it is being removed, or is."""
+    return name.removeprefix(".").removesuffix(REMOVED)
+
+
+def all_directories(root: Path) -> list[ContainerDirectory]:
+    """Return every container's directory below the root, sorted by name."""
+    entries = (entry for entry in sorted(root.iterdir()) if not entry.name.startswith("."))
+    return [ContainerDirectory(entry) for entry in entries if entry.is_dir()]
+
+
+def finish_removals(root: Path) -> None:
+    """Delete the directories below the root whose removal was interrupted."""
+    for entry in root.iterdir():
+        if entry.name.endswith(REMOVED):
+            shutil.rmtree(entry, ignore_errors=True)
+
+
+def exit_of(fields: dict[str, str]) -> Exit:
+    def number(key: str) -> int:
+        text = fields.get(key, "0")
+        return int(text) if text.lstrip("-").isdigit() else 0
+
+    code, started_unix_ms = number("exit_code"), number("started_unix_ms")
+    counted = "stdout_bytes" in fields
+    return Exit(
+        exit_code=code if started_unix_ms and code >= 0 else None,
+        signal=code - 128 if started_unix_ms and 128 < code < 128 + 65 else None,
+        oom_killed=number("oom_killed") > 0,
+        killed_for_others=number("killed_for_others") > 0,
+        timed_out=number("timed_out") > 0,
+        lease_expired=number("lease_expired") > 0,
+        memory_peak_bytes=max(0, number("memory_peak_bytes")),
+        cpu_ns=max(0, number("cpu_ns")),
+        started_unix_s=started_unix_ms / 1000 if started_unix_ms else None,
+        ended_unix_s=number("ended_unix_ms") / 1000,
+        error=fields.get("error") or None,
+        written=(number("stdout_bytes"), number("stderr_bytes")) if counted else None,
+    )
+
+
+def _path(kind: type, value: str) -> Path:
+    assert kind is Path, "the only field that JSON does not know"
+    return Path(value)

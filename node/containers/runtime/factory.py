@@ -1,0 +1,80 @@
+"""Chooses the container runtime that works on this host, and opens it.
+
+Says in an operator's words why a runtime can't be used. May not know what will run in it.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Literal
+
+import trio
+
+from node.base.host.cgroups import CgroupError, detect
+from node.base.host.preflight import lxc_release
+from node.containers.runtime import supervisor
+from node.containers.runtime.errors import UnavailableError
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.lxc.shared_files import SHARED_FILTER
+from node.containers.runtime.process import ProcessRuntime
+from node.containers.runtime.runtime import Runtime
+
+RuntimeKind = Literal["auto", "lxc", "process"]
+
+
+def lxc_obstacles() -> list[str]:
+    """Return what keeps LXC from running here, each with its remedy; empty if nothing does."""
+    obstacles, layout = [], detect()
+    if os.geteuid() != 0:
+        obstacles.append("the agent is not root; start it as root")
+    if shutil.which("lxc-execute") is None:
+        obstacles.append("lxc-execute is not installed; install the package lxc")
+    elif release := lxc_release.obstacle(lxc_release.installed(), v1=layout.has_v1):
+        obstacles.append(release)
+    if not Path("/proc/self/ns/user").exists():
+        obstacles.append("the kernel has no user namespaces; enable CONFIG_USER_NS")
+    missing = [controller for controller in ("memory", "cpu", "pids") if layout.having(controller) is None]
+    if missing:
+        obstacles.append(f"no cgroup controller {', '.join(missing)}; mount them below /sys/fs/cgroup")
+    return obstacles
+
+
+async def open_runtime(
+    kind: RuntimeKind, root: Path, cgroup_root: str = "fofoca", devices: Sequence[str] = ()
+) -> Runtime:
+    """Open a runtime with its files below `root`, which no other agent may use. Call `recover` next.
+
+    "auto": LXC if nothing prevents it, else plain processes; but where containers ran before, tasks never run without
+    one because something is amiss. `devices`: rules that single containers may be granted. Raises UnavailableError.
+    """
+    obstacles = lxc_obstacles() if kind != "process" else []
+    if kind == "lxc" and obstacles:
+        raise UnavailableError(f"containers by LXC cannot run here: {'; '.join(obstacles)}")
+    if obstacles and (root / SHARED_FILTER).exists():
+        raise UnavailableError(
+            f"this node's tasks ran in containers, which can't run any more: {'; '.join(obstacles)}. "
+            'As plain processes, which isolate nothing, they run only with runtime.kind = "process"'
+        )
+    return await trio.to_thread.run_sync(_open, kind != "process" and not obstacles, root, cgroup_root, devices)
+
+
+def _open(lxc: bool, root: Path, cgroup_root: str, devices: Sequence[str]) -> Runtime:
+    root = root.absolute()
+    root.mkdir(mode=0o711, parents=True, exist_ok=True)
+    program = supervisor.build(root / "bin")
+    if not lxc:
+        return ProcessRuntime(root, program)
+    closed = [parent for parent in (root, *root.parents) if not parent.stat().st_mode & stat.S_IXOTH]
+    if closed:
+        raise UnavailableError(
+            f"containers by LXC cannot use {root}: their users, nobody on this host, may not pass {closed[-1]}; "
+            f"choose another data directory or allow it (chmod o+x {closed[-1]})"
+        )
+    try:
+        return LxcRuntime(root, program, cgroup_root, devices)
+    except CgroupError as error:
+        raise UnavailableError(f"containers by LXC cannot run here: {error}") from error

@@ -1,0 +1,151 @@
+"""The times at which a container wrote its output: for lines with time stamps, and to find the last hour or the last
+lines.
+
+    times.stdout, times.stdout.OFFSET    beside each segment of a stream (logs.py): pairs of an offset and the time when
+                                         it was reached, in ms since 1970, 8 bytes each
+
+The supervisor notes one a second, or for every 128 bytes; none where all was written in the first second. What has no
+notes counts as written when its file was changed last.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from itertools import takewhile
+from operator import attrgetter
+from pathlib import Path
+from struct import Struct
+from typing import NamedTuple, Protocol
+
+from node.base.host.durable_file import held
+from node.containers.runtime.logs import read_log, segments_of, times_of
+from node.containers.runtime.protocol import Stream
+
+NOTE = Struct("=qq")
+READ_BYTES = 1 << 16
+LINE_BYTES_MAX = 1 << 16
+"""Longer lines are split."""
+
+
+_offset, _unix_ms = attrgetter("offset"), attrgetter("unix_ms")
+
+
+class Note(NamedTuple):
+    """The output from this offset on was written at this time, or up to a second later."""
+
+    offset: int
+    unix_ms: int
+
+
+class Notes(Protocol):
+    """The notes of one segment, in order."""
+
+    def __len__(self) -> int: ...
+    def __getitem__(self, place: int, /) -> Note: ...
+
+
+class _FileOfNotes:
+    """Reads notes one by one, because there may be a quarter of a million."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._count = os.fstat(descriptor).st_size // NOTE.size
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __getitem__(self, place: int, /) -> Note:
+        return Note(*NOTE.unpack(os.pread(self._descriptor, NOTE.size, place * NOTE.size)))
+
+
+@contextmanager
+def _notes(segment: Path, first: int) -> Iterator[Notes]:
+    try:
+        descriptor = os.open(times_of(segment), os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        yield [Note(first, segment.stat().st_mtime_ns // 1_000_000)] if segment.exists() else []
+        return
+    with held(descriptor):
+        yield _FileOfNotes(descriptor)
+
+
+def notes_between(directory: Path, stream: Stream, start: int, end: int) -> list[Note]:
+    """Return the notes on these bytes of a stream, with the last one before."""
+    between: list[Note] = []
+    for first, length, path in segments_of(directory, stream):
+        if first < end and start < first + length:
+            with _notes(path, first) as notes:
+                place = max(0, bisect_right(notes, start, key=_offset) - 1)
+                between += takewhile(lambda each: each.offset < end, (notes[at] for at in range(place, len(notes))))
+    return between
+
+
+def offset_since(directory: Path, stream: Stream, unix_ms: int) -> int:
+    """Return the offset of the first line written at or after a time; the end of the stream if there is none."""
+    end = 0
+    for first, length, path in segments_of(directory, stream):
+        end = first + length
+        with _notes(path, first) as notes:
+            place = bisect_right(notes, unix_ms - 1, key=_unix_ms)
+            if place < len(notes):
+                return _line_at(directory, stream, notes[place].offset)
+    return end
+
+
+def _line_at(directory: Path, stream: Stream, offset: int) -> int:
+    """Return the offset of the next line: notes are about pieces, which may begin inside a line."""
+    before = read_log(directory, stream, max(0, offset - 1), LINE_BYTES_MAX)
+    if offset == 0 or before.offset != offset - 1 or b"\n" not in before.data:
+        return offset
+    return before.offset + before.data.find(b"\n") + 1
+
+
+def offset_of_last(directory: Path, stream: Stream, lines: int) -> int:
+    """Return the offset of the last `lines` lines, or of as many as are kept."""
+    segments = segments_of(directory, stream)
+    end = segments[-1][0] + segments[-1][1] if segments else 0
+    if not lines:
+        return end
+    left, at = lines, end
+    for first, length, _ in reversed(segments):
+        if first + length < at:
+            return at  # what lies between is not kept
+        while at > first:
+            begin = max(first, at - READ_BYTES)
+            data = read_log(directory, stream, begin, at - begin).data
+            place = len(data) - (at == end and data.endswith(b"\n"))
+            while (place := data.rfind(b"\n", 0, place)) >= 0:
+                left -= 1
+                if not left:
+                    return begin + place + 1
+            at = begin
+    return at
+
+
+def stamped(data: bytes, offset: int, notes: Sequence[Note], bytes_max: int, *, last: bool) -> tuple[bytes, int]:
+    """Return whole lines, each behind its time, and how many bytes of the data they are; one line at least if any.
+
+    An unfinished one waits for its end, unless it is very long, or the `last`.
+    """
+    lines: list[bytes] = []
+    used = size = 0
+    while used < len(data) and (not lines or size < bytes_max):
+        end = data.find(b"\n", used, used + LINE_BYTES_MAX) + 1 or min(len(data), used + LINE_BYTES_MAX)
+        line = data[used:end]
+        if not line.endswith(b"\n"):
+            if len(line) < LINE_BYTES_MAX and not last:
+                break
+            line += b"\n"
+        place = max(0, bisect_right(notes, offset + used, key=_offset) - 1)
+        lines.append(_time(notes[place].unix_ms if notes else 0) + line)
+        used, size = end, size + len(lines[-1])
+    return b"".join(lines), used
+
+
+def _time(unix_ms: int) -> bytes:
+    moment = datetime.fromtimestamp(unix_ms / 1000, UTC)
+    return f"{moment:%Y-%m-%dT%H:%M:%S}.{unix_ms % 1000:03d}Z ".encode()

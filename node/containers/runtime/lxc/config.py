@@ -1,0 +1,128 @@
+"""Writes the text of a container's LXC configuration.
+
+Owns the choice of LXC keys. Pure: it turns a spec and the paths made by the runtime into text, and looks nothing up.
+May not know processes, nor files of control groups (only the names of the directories that LXC is to use).
+
+Limits are not here: LXC silently ignores keys of the other cgroup version. So the runtime sets them on the control
+group above LXC's own and reads them back. Only the device filter of cgroup v2 is loaded by LXC. Key names are those of
+LXC 5 to 7.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from node.base.host.cgroups import PAYLOAD
+from node.containers.runtime import launcher
+from node.containers.runtime.errors import SpecError
+from node.containers.runtime.lxc import apparmor, files, limits, network, security, systemd
+from node.containers.runtime.lxc.exec_failure import FIRST_SYSCTL
+from node.containers.runtime.lxc.paths import OWN_GROUP, HostFacts, Line, LxcPaths
+from node.containers.runtime.lxc.warm_containers import PREFIX
+from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
+
+SAFE_PATH = re.compile(r"/[A-Za-z0-9_./+-]*")
+"""LXC splits overlay paths at colons and mount entries at blanks, and has no quoting."""
+
+
+def text(spec: ContainerSpec, places: LxcPaths, host: HostFacts) -> str:
+    lines = [
+        *_identity(spec, host),
+        *systemd.lines(spec, places, host),
+        *files.lines(spec, places),
+        *network.lines(spec.network, places.cgroup, places.network_up, places.network_of, host=spec.host_network),
+        *_sysctls(spec),
+        *_cgroups(places),
+        *limits.lines(spec, places.devices, host),
+        *security.lines(spec, places, host),
+        *_environment(spec),
+        *(_without_traces(spec) if spec.name.startswith(PREFIX) else ()),
+    ]
+    return "".join(map(_text, lines))
+
+
+def oom_score_line(spec: ContainerSpec) -> str:
+    """Return the only line that may change while the container runs."""
+    return _text(("lxc.proc.oom_score_adj", spec.oom_score))
+
+
+def _text(line: Line) -> str:
+    text = "{} = {}".format(*line)
+    if "\n" in text:
+        raise SpecError(f"{text!r} would be several lines of LXC's configuration")
+    return f"{text}\n"
+
+
+def arguments(spec: ContainerSpec) -> list[str]:
+    """What the configuration file cannot express: options for lxc-execute, before the command.
+
+    A user of the host gets his environment from the launcher: nothing of his may reach what runs as another.
+    """
+    if spec.session is not None and not spec.name.startswith(PREFIX):
+        return ["--", launcher.PROGRAM, "run", launcher.ORDERS]
+    options = []
+    for key, value in spec.env:
+        if "\n" in key + value:
+            options += ["-s", f"lxc.environment={key}={value}"]
+    return [*options, "--", *spec.argv]
+
+
+def _identity(spec: ContainerSpec, host: HostFacts) -> Iterator[Line]:
+    yield "lxc.uts.name", spec.hostname or spec.name.replace(".", "-")
+    if spec.user_base:
+        yield from _id_maps(spec)
+    if host.apparmor_profile is not None:
+        yield "lxc.apparmor.profile", apparmor.chosen(host.apparmor_profile, systemd=spec.systemd)
+        yield "lxc.apparmor.allow_incomplete", 1  # kernels differ in what of AppArmor they have
+    yield "lxc.init.cwd", spec.workdir if spec.session is None else "/"
+    yield "lxc.proc.oom_score_adj", spec.oom_score
+    if spec.user != (0, 0):
+        yield "lxc.init.uid", spec.user[0]
+        yield "lxc.init.gid", spec.user[1]
+
+
+def _id_maps(spec: ContainerSpec) -> Iterator[Line]:
+    for kind, maps in (("u", spec.ids.users), ("g", spec.ids.groups)):
+        yield from (("lxc.idmap", f"{kind} {each.on_disk} {each.on_host} {each.count}") for each in maps)
+
+
+def _sysctls(spec: ContainerSpec) -> Iterator[Line]:
+    """The hook runs as the container's root, so the kernel refuses what is not its network's own. Not by `lxc.sysctl`:
+    /proc/sys is read-only by then. Its exit code tells which one failed (exec_failure.py)."""
+    settings = (each.partition("=") for each in spec.sysctls)
+    steps = [
+        f"echo '{value}' >/proc/sys/{name.replace('.', '/')} || exit {code}"
+        for code, (name, _, value) in enumerate(settings, FIRST_SYSCTL)
+    ]
+    if steps:
+        yield "lxc.hook.mount", f'/bin/sh -c "{"; ".join(steps)}"'
+
+
+def _cgroups(places: LxcPaths) -> Iterator[Line]:
+    """Return the keys for control groups, also for existing ones, which LXC without join.c refuses to use."""
+    yield "lxc.cgroup.dir.container", f"{places.cgroup}/{PAYLOAD}/{OWN_GROUP}"
+    yield "lxc.cgroup.dir.monitor", f"{places.cgroup}/monitor"
+    yield "lxc.cgroup.dir.monitor.pivot", places.cgroup_pivot
+    for is_v2, file, value in () if places.joins else places.own_limits:
+        yield f"lxc.{'cgroup2' if is_v2 else 'cgroup'}.{file}", value
+
+
+def _without_traces(spec: ContainerSpec) -> Iterator[Line]:
+    """Return keys that remove traces of earlier tasks in a kept container.
+
+    Closed connections must not hold their port for another minute. The hook enters the container's network namespace
+    from outside, because /proc/sys/net is read-only inside.
+    """
+    if spec.host_network:
+        return
+    connections = "/bin/sh -c 'echo 0 >/proc/sys/net/ipv4/tcp_max_tw_buckets'"
+    yield "lxc.hook.start-host", f"/usr/bin/nsenter --net --target $LXC_PID {connections} || :"
+
+
+def _environment(spec: ContainerSpec) -> Iterator[Line]:
+    """Quote variables, because LXC removes the outermost pair of quotes: blanks at the ends stay then."""
+    variables = dict(spec.env) if spec.session is None else {}
+    for key, value in {"PATH": DEFAULT_PATH, **variables}.items():
+        if "\n" not in key + value:
+            yield "lxc.environment", f'"{key}={value}"'

@@ -1,0 +1,119 @@
+"""Finds out why a container could not be started, from LXC's log, or its command not be executed: LXC's init only exits
+with 255 then.
+
+Only reads, and follows links only within the image. Knows the layout of ELF programs ("Program Header", PT_INTERP).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import struct
+from dataclasses import replace
+from pathlib import Path
+
+from node.containers.images.archive import platforms
+from node.containers.images.stack import locate
+from node.containers.runtime.protocol import Exit
+from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
+
+NOT_EXECUTED, NOT_EXECUTABLE, NOT_FOUND = 255, 126, 127
+"""What LXC's init returns when it can't execute the command (a command may return it, too), and what a shell
+returns."""
+FIRST_SYSCTL = 70
+"""The exit code of the hook that could not set the first of a container's sysctls; those of the others follow."""
+HEAD_BYTES = 4_096
+INTERPRETER_BYTES_MAX = 256
+_MACHINES = {3: "386", 21: "ppc64le", 22: "s390x", 40: "arm", 62: "amd64", 183: "arm64", 243: "riscv64", 258: "loong64"}
+"""ELF's e_machine, with the names that images use."""
+_ALSO_RUNS = {"amd64": "386", "arm64": "arm"}
+REASON_LINES = 2
+LOG_BYTES_MAX = 65_536
+ERROR_LINE = re.compile(r"^\S+ \S+ [\d.]+ ERROR +\S+ - \S+ - (.*)$")
+NOISE = (
+    "Failed run an application",
+    "Failed to create the network",
+    "Received container state",
+    "Failed to spawn container",
+    "Failed to setup the container",
+    "Child process failed",
+)
+_ELF64, _PT_INTERP = b"\x7fELF\x02\x01", 3
+
+
+def start_error(log: Path, sysctls: tuple[str, ...] = ()) -> str:
+    """Return the first errors in LXC's log, because the later ones only follow from them."""
+    try:
+        with log.open(errors="replace") as file:
+            lines = file.read(LOG_BYTES_MAX).splitlines()
+    except OSError:
+        return ""
+    errors = [match.group(1) for line in lines if (match := ERROR_LINE.match(line))]
+    for code, setting in enumerate(sysctls, FIRST_SYSCTL):
+        if f"Script exited with status {code}" in errors:
+            return f"sysctl {setting}: this kernel has no such setting for a container's network, or not that value"
+    told = [error for error in errors if not error.startswith(NOISE)] or errors
+    return "; ".join(told[:REASON_LINES])
+
+
+def explain_exec_failure(spec: ContainerSpec | None, ending: Exit) -> Exit:
+    """Return the exit as a shell would report it, with the reason, if the image shows one; else unchanged."""
+    if spec is None or spec.rootfs is None or ending.exit_code != NOT_EXECUTED:
+        return ending
+    command = spec.argv[0]
+    path = dict(spec.env).get("PATH", DEFAULT_PATH)
+    places = [command] if "/" in command else [f"{place}/{command}" for place in path.split(":")]
+    roots = (spec.rootfs, *spec.bases)
+    files = [file for place in places if (file := locate(roots, os.path.join(spec.workdir, place))) is not None]
+    if not files:
+        return replace(ending, exit_code=NOT_FOUND, error=f"the image has no command {command}")
+    why = [_obstacle(roots, file) for file in files]
+    if all(why):
+        return replace(ending, exit_code=NOT_EXECUTABLE, error=f"{command} can't be executed: {why[0]}")
+    return ending
+
+
+def _obstacle(roots: tuple[Path, ...], file: Path) -> str:
+    """Return why the kernel would not execute a file of the image; "" if it would try."""
+    status = file.lstat()
+    if not stat.S_ISREG(status.st_mode):
+        return "it is a directory" if stat.S_ISDIR(status.st_mode) else "it is no regular file"
+    if not status.st_mode & 0o111:
+        return "it has no permission to be executed"
+    with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW), "rb") as opened:
+        head = opened.read(HEAD_BYTES)
+    if head.startswith(b"#!") and head.partition(b"\n")[0].endswith(b"\r"):
+        return "its first line ends as Windows ends lines (\\r\\n), so its interpreter is not found"
+    if machine := _foreign_machine(head):
+        return f"it is a program for {machine}, not for this node's {platforms.here().architecture}"
+    interpreter = _script_interpreter(head) if head.startswith(b"#!") else loader(head)
+    if interpreter and locate(roots, interpreter) is None:
+        return f"it needs {interpreter}, which the image does not have"
+    return ""
+
+
+def _foreign_machine(head: bytes) -> str:
+    """Return the kind of machine that a program is for, "" if this host can run it."""
+    if not head.startswith(b"\x7fELF") or len(head) < 20:
+        return ""
+    name = _MACHINES.get(struct.unpack_from("<H" if head[5] == 1 else ">H", head, 18)[0], "another machine")
+    own = platforms.here().architecture
+    return "" if name in (own, _ALSO_RUNS.get(own)) else name
+
+
+def _script_interpreter(head: bytes) -> str:
+    words = head[2:INTERPRETER_BYTES_MAX].split(b"\n")[0].split()
+    return os.fsdecode(words[0]) if words else ""
+
+
+def loader(head: bytes) -> str:
+    """Return the program that loads a dynamically linked one; "" if there is none in its first bytes."""
+    if not head.startswith(_ELF64) or len(head) < 64:
+        return ""
+    table, size, count = struct.unpack_from("<Q", head, 32)[0], *struct.unpack_from("<HH", head, 54)
+    for start in range(table, min(table + size * count, len(head) - 55), size or HEAD_BYTES):
+        kind, _, offset, _, _, length = struct.unpack_from("<IIQQQQ", head, start)
+        if kind == _PT_INTERP and length <= INTERPRETER_BYTES_MAX:
+            return os.fsdecode(head[offset : offset + length].rstrip(b"\0"))
+    return ""

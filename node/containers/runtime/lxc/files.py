@@ -1,0 +1,63 @@
+"""Writes the LXC keys for a container's root file system and its mounts.
+
+All mount points exist before LXC looks (node/base/host/mounts/mount_points.py), so LXC has to make only those below
+/dev.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from node.containers.runtime.lxc.paths import PROGRAM, QUEUES, Line, LxcPaths
+from node.containers.runtime.spec import ContainerSpec
+from scheduler.model.spec.files import SECRETS_TARGET
+
+_TMPFS = "rw,nosuid,nodev,mode=1777"
+
+
+def staged_targets(spec: ContainerSpec) -> list[str]:
+    """Where the directories go that are made ready on the host, in the order of `Places.mounts`."""
+    files = spec.files
+    targets = [each.target for each in files.volume_folders]
+    targets += [files.scratch.target] if files.scratch else []
+    return targets + ([SECRETS_TARGET] if files.secrets else [])
+
+
+def lines(spec: ContainerSpec, places: LxcPaths) -> Iterator[Line]:
+    yield "lxc.rootfs.path", f"overlay:{':'.join(map(str, places.lowers))}:{places.delta}"
+    if options := ",".join(filter(None, ("ro" if spec.files.read_only_root else "", places.overlay_options))):
+        yield "lxc.rootfs.options", options
+    yield "lxc.hook.version", 1
+    if not places.joins:
+        yield "lxc.hook.start-host", f">{places.ready}"
+    # The kernel refuses to mount /sys for another owner's network: then it is one of the host folders.
+    yield "lxc.mount.auto", "proc:mixed" if spec.host_network else "proc:mixed sys:ro"
+    for place, target in places.host_folders:
+        yield _entry(place, target, "none", "rbind")
+    yield from _control_groups(places, writable=spec.systemd)
+    yield "lxc.mount.entry", f"mqueue {QUEUES[1:]} mqueue rw,nosuid,nodev,noexec,create=dir,optional 0 0"
+    for target, size_bytes in places.in_memory:
+        yield _entry("tmpfs", target, "tmpfs", f"{_TMPFS},size={size_bytes}")
+    for place, target in places.mounts:
+        yield _entry(place, target, "none", "bind")
+    for path, target in places.files:
+        yield _entry(path, target, "none", "bind,ro,nosuid,nodev,optional")  # one that others can't read is left out
+    if places.program is not None:
+        yield "lxc.mount.entry", f"{places.program} {PROGRAM[1:]} none bind,ro,create=file 0 0"
+    yield "lxc.pty.max", 16
+
+
+def _control_groups(places: LxcPaths, *, writable: bool) -> Iterator[Line]:
+    """Where the JVM, Go, Node and others look for what they may use. Not by LXC's `cgroup` of lxc.mount.auto: that
+    takes twice as many mounts on v1."""
+    options = f"bind,{'rw' if writable else 'ro'},nosuid,nodev,noexec"
+    if any(name for _, name in places.own_groups):
+        yield _entry(places.group_points, "/sys/fs/cgroup", "none", options)
+    for group, name in places.own_groups:
+        yield _entry(group, f"/sys/fs/cgroup/{name}", "none", options)
+
+
+def _entry(source: Path | str, target: str, kind: str, options: str) -> Line:
+    options += ",create=dir" if target.startswith("/dev/") else ""
+    return "lxc.mount.entry", f"{source} {target.lstrip('/')} {kind} {options} 0 0"

@@ -1,0 +1,34 @@
+"""Detects the features of this host that LXC configurations depend on."""
+
+from __future__ import annotations
+
+import os
+import resource
+from pathlib import Path
+
+from node.base.host.cgroups import DEVICES, Cgroups
+from node.containers.runtime.lxc.paths import HostFacts
+
+LXCFS = Path("/var/lib/lxcfs")
+LXCFS_NAMES = (
+    "proc/cpuinfo", "proc/diskstats", "proc/loadavg", "proc/meminfo", "proc/stat", "proc/swaps", "proc/uptime",
+    "sys/devices/system/cpu/online",
+)  # fmt: skip
+
+
+def host_facts(cgroups: Cgroups, apparmor_profile: str | None) -> HostFacts:
+    devices_v1 = cgroups.layout.having("devices") is not None
+    return HostFacts(
+        io_v2=cgroups.layout.having("io") is not None,
+        devices_v2=() if devices_v1 else DEVICES,
+        apparmor_profile=apparmor_profile,
+        open_files_max=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
+        lxcfs=lxcfs_files(),
+    )
+
+
+def lxcfs_files(place: Path = LXCFS) -> tuple[Path, ...]:
+    """What a running lxcfs offers; its folders for control groups are not for containers with mapped roots."""
+    if not os.path.ismount(place):
+        return ()
+    return tuple(path for path in (place / name for name in LXCFS_NAMES) if path.exists())

@@ -1,0 +1,117 @@
+"""Prepares containers that run as a host's user or on the host's own files.
+
+Their layer has the launcher, the job's script, mount points for the host's folders, and the files in /etc that differ
+from the host's. May not know processes, nor control groups.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from node.base.host.durable_file import text_of
+from node.base.host.mounts import host_files
+from node.base.host.public_programs import PROGRAMS_FOLDER
+from node.containers.runtime import launcher, steps
+from node.containers.runtime.lxc.network import etc_files
+from node.containers.runtime.spec import ContainerSpec
+
+
+def make_frame(delta: Path, owner: int) -> tuple[str, ...]:
+    """Make an empty root file system; return the host's folders to mount in it."""
+    folders, links = host_files.top_folders()
+    for path, target in links.items():
+        os.symlink(target, delta / path[1:])
+        os.chown(delta / path[1:], owner, owner, follow_symlinks=False)
+    for name, mode in (("tmp", 0o1777), ("run", 0o755)):
+        _folder(delta / name, mode, owner)
+    return tuple(folders)
+
+
+def write_job_files(delta: Path, spec: ContainerSpec, program: Path | None) -> None:
+    """Write the script and the launcher's files into an existing folder."""
+    folder, owner = delta / launcher.FOLDER[1:], spec.user_base
+    if spec.script:
+        _write(folder / Path(launcher.SCRIPT).name, spec.script.encode(), 0o555, owner)
+        os.symlink(Path(launcher.SCRIPT).name, folder / launcher.SCRIPT_TOO)
+    if spec.session is None or program is None:
+        return
+    _write(folder / Path(launcher.ORDERS).name, launcher.orders(spec, spec.session), 0o400, owner)
+    _write(folder / steps.STEPS, b"", 0o600, owner)
+    os.chown(folder / steps.STEPS, spec.session.uid, spec.session.gid)
+    target = folder / Path(launcher.PROGRAM).name
+    try:
+        os.link(program, target)
+    except OSError:  # its layer has its own file system
+        shutil.copy(program, target)
+
+
+def etc_mounts(folder: Path, delta: Path, spec: ContainerSpec) -> list[tuple[Path, str]]:
+    """Write the files in /etc that are this container's own; return what is to be mounted over the host's.
+
+    Where the host's is a link into /run, which is the container's own, the file goes there.
+    """
+    folder.mkdir(mode=0o755)
+    folder.chmod(0o755)
+    mounts = []
+    own = {} if spec.host_network else etc_files(spec)
+    own |= _profile() if spec.host_folders is not None and spec.host_folders.agent else {}
+    if "hosts" in own:
+        own["hosts"] += _other_hosts(spec)
+    for name, text in {**_behind_links(), **own}.items():
+        target = f"/etc/{name}"
+        with suppress(OSError):
+            target = os.path.normpath(os.path.join("/etc", os.readlink(target)))
+        if target.startswith("/run/"):
+            _make_way(delta, target, spec.user_base)
+            _write(delta / target[1:], text.encode(), 0o644, spec.user_base)
+        else:
+            _write(folder / name, text.encode(errors="surrogateescape"), 0o644, 0)
+            mounts.append((folder / name, target))
+    return mounts
+
+
+def _profile() -> dict[str, str]:
+    """Return the host's profile with the job's own commands added to PATH, which login shells set anew."""
+    text = text_of(Path("/etc/profile"), "surrogateescape")
+    return {"profile": f"{text}\nPATH={launcher.AGENT_FOLDER}/{PROGRAMS_FOLDER}:$PATH\n"} if text else {}
+
+
+def _behind_links() -> dict[str, str]:
+    """Return the content of the host's resolv.conf if that is a link into /run, which containers don't see."""
+    path = Path("/etc/resolv.conf")
+    try:
+        return {path.name: path.read_text(errors="replace")} if str(path.resolve()).startswith("/run/") else {}
+    except OSError:
+        return {}
+
+
+def _other_hosts(spec: ContainerSpec) -> str:
+    """Return the other hosts in this host's own file, which often has the cluster's nodes.
+
+    Nodes of the job's own gang are left out, because their names mean the gang's members there
+    (node/containers/network/dns/names.py).
+    """
+    lines = text_of(Path("/etc/hosts")).splitlines()
+    own = {"localhost", spec.hostname, *filter(None, dict(spec.env).get("FOFOCA_NODES", "").split(","))}
+    return "".join(f"{line}\n" for line in lines if line[:1].isdigit() and not own & set(line.split()))
+
+
+def _make_way(delta: Path, target: str, owner: int) -> None:
+    for above in reversed(Path(target[1:]).parents):
+        if not (delta / above).exists():
+            _folder(delta / above, 0o755, owner)
+
+
+def _folder(path: Path, mode: int, owner: int) -> None:
+    path.mkdir(exist_ok=True)
+    path.chmod(mode)  # whatever the agent's umask is
+    os.chown(path, owner, owner)
+
+
+def _write(path: Path, content: bytes, mode: int, owner: int) -> None:
+    path.write_bytes(content)
+    path.chmod(mode)
+    os.chown(path, owner, owner)

@@ -1,0 +1,86 @@
+"""Writes the LXC keys for rlimits and devices, and collects a container's limits for its control groups.
+
+node/base/host/cgroups writes the limits of control groups, above LXC's own group.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from dataclasses import fields
+from functools import lru_cache
+from pathlib import Path
+
+from node.base.host.cgroups import Limits, MoreLimits
+from node.base.host.devices.cdi import Device
+from node.containers.runtime.errors import StartError
+from node.containers.runtime.lxc.paths import OPEN_FILES_HARD, OPEN_FILES_SOFT, HostFacts, Line
+from node.containers.runtime.spec import ContainerSpec
+from scheduler.model.spec.limits import UNLIMITED, Rlimit
+
+
+def group_limits(spec: ContainerSpec) -> Limits:
+    return _limits(spec.limits.groups, spec.memory_bytes, spec.cpu_milli, spec.cpu_limit_milli, spec.pids_max)
+
+
+@lru_cache(maxsize=64)
+def _limits(more: MoreLimits, memory_bytes: int, cpu_milli: int, cpu_limit_milli: int | None, pids_max: int) -> Limits:
+    """Many containers have the same."""
+    return Limits(
+        memory_bytes=memory_bytes,
+        cpu_milli=cpu_milli,
+        cpu_limit_milli=cpu_limit_milli,
+        pids_max=pids_max,
+        **{each.name: getattr(more, each.name) for each in fields(more)},
+    )
+
+
+def rlimits(spec: ContainerSpec, open_files_max: int) -> tuple[Rlimit, ...]:
+    """Return the rlimits asked for, with defaults for the others: no core dumps, and a bound on open files."""
+    hard = min(OPEN_FILES_HARD, open_files_max)
+    usual = (Rlimit(name="core", soft=0), Rlimit(name="nofile", soft=min(OPEN_FILES_SOFT, hard), hard=hard))
+    asked = {each.name for each in spec.limits.rlimits}
+    return (*(each for each in usual if each.name not in asked), *spec.limits.rlimits)
+
+
+def lines(spec: ContainerSpec, nodes: Path, host: HostFacts) -> Iterator[Line]:
+    """`nodes`: the directory of `make_nodes`."""
+    for each in rlimits(spec, host.open_files_max):
+        yield f"lxc.prlimit.{each.name}", f"{_word(each.soft)}:{_word(each.ceiling)}"
+    for device in spec.limits.devices:
+        yield "lxc.mount.entry", f"{nodes / _name(device)} {_target(device)} none bind,create=file 0 0"
+    if host.devices_v2:
+        yield "lxc.cgroup2.devices.deny", "a"
+        yield from (("lxc.cgroup2.devices.allow", f"{device} rwm") for device in host.devices_v2)
+        yield from (("lxc.cgroup2.devices.allow", device.rule) for device in spec.limits.devices)
+
+
+def make_nodes(name: str, devices: Sequence[Device], directory: Path, user_base: int) -> None:
+    """Make the container's device files, with the host's modes, owned by its root. Raises StartError, OSError."""
+    if devices:
+        directory.mkdir(mode=0o711)
+        directory.chmod(0o711)
+    for device in devices:
+        try:
+            status = device.path.stat()
+        except OSError as error:
+            raise StartError(name, f"device {device.path}: {error.strerror}") from error
+        node = directory / _name(device)
+        os.mknod(node, stat.S_IFMT(status.st_mode) | 0o600, status.st_rdev)
+        node.chmod(stat.S_IMODE(status.st_mode) | (0o666 if device.open else 0))
+        os.chown(node, user_base, user_base)
+
+
+def _name(device: Device) -> str:
+    return str(device.path).strip("/").replace("/", "-")
+
+
+def _target(device: Device) -> str:
+    """Return the device's path inside: the same as on the host if that is below /dev, else only its name."""
+    path = Path(device.target or device.path)
+    return f"dev/{path.relative_to('/dev') if path.is_relative_to('/dev') else path.name}"
+
+
+def _word(value: int) -> str:
+    return "unlimited" if value == UNLIMITED else str(value)

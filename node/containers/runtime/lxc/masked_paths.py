@@ -1,0 +1,81 @@
+"""Lists the paths of /proc and /sys that containers see as empty, as far as this host's kernel has them."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Iterable
+from math import inf
+from pathlib import Path
+
+from node.base.host.errors import HostError
+
+MASKED = (
+    "/proc/kcore",
+    "/proc/key-users",
+    "/proc/keys",
+    "/proc/kpagecgroup",
+    "/proc/kpagecount",
+    "/proc/kpageflags",
+    "/proc/latency_stats",
+    "/proc/sched_debug",
+    "/proc/slabinfo",
+    "/proc/timer_list",
+    "/proc/vmallocinfo",
+    "/proc/acpi",
+    "/proc/asound",
+    "/proc/scsi",
+    "/sys/devices/virtual/powercap",
+    "/sys/firmware",
+    "/sys/fs/selinux",
+    "/sys/kernel/debug",
+    "/sys/kernel/security",
+    "/sys/kernel/tracing",
+)
+"""Paths that proc:mixed leaves open. Most kernels protect most of them from mapped roots, but not all versions do, and
+none protects /proc/keys, which lists what others keep in the kernel. The folders have firmware tables, devices, and
+energy counters, from which secrets of neighbours have been measured."""
+
+
+LOOK_S = 1.0
+
+
+class MaskError(HostError):
+    """A path that can't be masked."""
+
+
+class MaskedPaths:
+    """The paths to mask, looked up at most once a second.
+
+    A path that appears in between is visible, as it is to containers that already run.
+    """
+
+    def __init__(self) -> None:
+        self._looked_s = -inf
+        self._masked: dict[tuple[str, ...], tuple[tuple[str, ...], tuple[str, ...]]] = {}
+
+    def files_and_folders(self, more: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        if time.monotonic() - self._looked_s > LOOK_S:
+            self._looked_s, self._masked = time.monotonic(), {}
+        masked = self._masked.get(more)
+        if masked is None:
+            masked = self._masked[more] = files_and_folders(more)
+        return masked
+
+
+def files_and_folders(more: Iterable[str], root: Path = Path("/")) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return what to mask, files and folders: LXC tells a job's output what is not there. Raises MaskError."""
+    top = str(root).rstrip("/")
+    files: list[str] = []
+    folders: list[str] = []
+    for path in sorted({*MASKED, *more}):
+        try:
+            mode = os.lstat(f"{top}{path}").st_mode
+        except FileNotFoundError:
+            continue
+        if stat.S_ISLNK(mode):
+            raise MaskError(f"{path} can't be masked: it is a link; mask what it leads to")
+        if not any(path.startswith(f"{folder}/") for folder in folders):
+            (folders if stat.S_ISDIR(mode) else files).append(path)
+    return tuple(files), tuple(folders)

@@ -1,0 +1,113 @@
+"""Plans where a container's mounts go in its image, and which files of the image they would hide.
+
+Links are followed within the image, as the container's kernel would. If the image has files where a container gets a
+file system in memory, that is laid over them. A missing working directory is made. Only reads the image.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from node.containers.images.stack import merged, real_path
+from node.containers.runtime import launcher
+from node.containers.runtime.errors import StartError
+from node.containers.runtime.lxc import files, systemd
+from node.containers.runtime.spec import ContainerSpec
+
+SHM_BYTES = 64 << 20
+"""For containers without a memory limit."""
+SHARED_MEMORY, TEMPORARY = "/dev/shm", "/tmp"  # noqa: S108
+KERNELS_OWN = ("/dev", "/proc", "/sys")
+
+
+class MountPlan(msgspec.Struct, frozen=True):
+    """The mounts of one container. All paths are as its kernel sees them, without links."""
+
+    points: tuple[str, ...]
+    """Paths that must exist before anything is mounted."""
+    staged: tuple[str, ...]
+    """The targets of `files.staged_targets`."""
+    in_memory: tuple[tuple[str, int], ...]
+    """Targets of empty file systems in memory, with their sizes."""
+    over_image: tuple[tuple[str, int], ...]
+    """Targets of those that cover files of the image, or that have content from the start."""
+    workdir: str
+    files: tuple[str, ...] = ()
+    """The targets of `spec.host_files`, then of `spec.files.configs`."""
+    volume_files: tuple[str, ...] = ()
+    """The targets of `spec.files.volume_files`."""
+    roots_alone: frozenset[str] = frozenset()
+    """Those of `over_image` in which not everybody may write."""
+    tmp_in_root: bool = False
+    """Whether /tmp is a directory of the root file system, with nothing mounted on it."""
+
+    def within(self, target: str) -> list[str]:
+        """Return the folders that a mount needs to have: the working directory, and where others go. Below it."""
+        others = (self.workdir, *self.staged, *(each for each, _ in (*self.in_memory, *self.over_image)))
+        return [each.removeprefix(target) for each in others if _is_below(each, target)]
+
+
+def plan(spec: ContainerSpec) -> MountPlan:
+    """Plan the mounts. Raises StartError if links in the image lead in a circle."""
+    roots = (spec.rootfs, *spec.bases) if spec.rootfs is not None else ()
+
+    def real(path: str) -> str:
+        if path.startswith("/dev/"):  # not the image's
+            return path
+        resolved = real_path(roots, path)
+        if resolved is None:
+            raise StartError(spec.name, f"{path}: the image has links there that lead in a circle")
+        return f"/{resolved}"
+
+    staged = tuple(map(real, files.staged_targets(spec)))
+    memory = {real(target): size for target, size in systemd.in_memory(spec).items() if real(target) not in staged}
+    memory |= {real(each.target): each.size_bytes for each in spec.files.tmpfs}
+    closed = {real(target) for target in systemd.ROOTS_ALONE if spec.systemd}
+    if tmp_bytes(spec) and not any(_is_in(target, TEMPORARY) for target in (*memory, *staged)):
+        memory[TEMPORARY] = tmp_bytes(spec)
+    memory[SHARED_MEMORY] = spec.files.shm_bytes or spec.memory_bytes // 2 or SHM_BYTES
+    workdir, taken = real(spec.workdir), (*KERNELS_OWN, *staged, *memory)
+    is_there = spec.session is not None or spec.host_folders is not None
+    own_workdir = [] if is_there or any(_is_in(workdir, target) for target in taken) else [workdir]
+    job_files = [launcher.FOLDER] if spec.session or spec.script else []
+    shown = tuple(real(each.target) for each in (*spec.host_files, *spec.files.configs))
+    single = tuple(real(each.target) for each in spec.files.volume_files)
+    nested = {target for target in memory if any(_is_below(target, each) for each in (*staged, *memory))}
+    inner = (workdir, *staged, *memory, *shown, *single)
+    holding = {target for target in memory if any(_is_below(each, target) for each in inner)}
+    over = nested | holding | closed | {target for target in memory if _has_files(roots, target)}
+    return MountPlan(
+        points=(TEMPORARY, *job_files, *(each for each in taken if not each.startswith("/dev/")), *own_workdir),
+        staged=staged,
+        in_memory=tuple((target, size_bytes) for target, size_bytes in memory.items() if target not in over),
+        over_image=tuple((target, size_bytes) for target, size_bytes in memory.items() if target in over),
+        workdir=workdir,
+        files=shown,
+        volume_files=single,
+        roots_alone=frozenset(closed),
+        tmp_in_root=TEMPORARY not in taken,
+    )
+
+
+def tmp_bytes(spec: ContainerSpec) -> int:
+    """Return the size of the tmpfs at /tmp, or 0 if /tmp is an ordinary directory of the root file system.
+
+    As in Podman, a read-only root and systemd get a tmpfs. So does a reused container, whose /tmp must be emptied
+    quickly after each task. Jobs of host users are exempt from that, because their root contains no image files.
+    """
+    needs_tmpfs = spec.files.read_only_root or spec.systemd or (spec.reuse != "" and spec.session is None)
+    return spec.tmpfs_bytes or ((spec.memory_bytes // 2 or SHM_BYTES) if needs_tmpfs else 0)
+
+
+def _is_in(path: str, target: str) -> bool:
+    return f"{path}/".startswith(f"{target}/")
+
+
+def _is_below(path: str, target: str) -> bool:
+    return path.startswith(f"{target}/")
+
+
+def _has_files(roots: tuple[Path, ...], path: str) -> bool:
+    return any(True for folder in merged(roots, path) for _ in folder.iterdir())

@@ -1,0 +1,111 @@
+"""Writes the LXC keys for a container's network interfaces, and its files in /etc that depend on them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from ipaddress import IPv4Interface
+from pathlib import Path
+
+from node.base.host.durable_file import held
+from node.containers.network.interface import NetworkSpec, host_end
+from node.containers.runtime.lxc.paths import Line
+from node.containers.runtime.spec import ContainerSpec
+
+FOLDER_MODE, FILE_MODE = 0o755, 0o644
+MTAB = "mtab"
+"""The link to /proc/mounts that Docker and Podman add to /etc if the image lacks it."""
+STUB_OPTIONS = "options timeout:3 attempts:4"
+"""How long a program waits for the name of a peer: four times three seconds with glibc, three in all with musl."""
+
+
+def lines(
+    network: NetworkSpec | None, cgroup: str, up: Path | None = None, of: int | None = None, *, host: bool = False
+) -> Iterator[Line]:
+    """Return the keys. `up`: a script to run when the host's end of eth0 exists, before the container starts.
+
+    `of`: a process whose network it shares, and the user namespace that owns it; `host`: it uses the host's network.
+    """
+    if of is not None:
+        yield "lxc.namespace.share.user", of
+        yield "lxc.namespace.share.net", of
+        return
+    if host:
+        yield "lxc.net.0.type", "none"  # no network of its own
+        return
+    if network is None:
+        yield "lxc.net.0.type", "empty"
+        yield "lxc.net.0.flags", "up"  # has loopback up
+        return
+    for index, interface in enumerate((network, *network.more)):
+        key = f"lxc.net.{index}"
+        yield f"{key}.type", "veth"
+        yield f"{key}.link", interface.bridge
+        yield f"{key}.veth.pair", host_end(cgroup, index)
+        yield f"{key}.flags", "up"
+        yield f"{key}.name", f"eth{index}"
+        yield f"{key}.ipv4.address", _with_broadcast(interface.address)
+        optional = {
+            "ipv4.gateway": interface.gateway,
+            "ipv6.address": interface.address6,
+            "ipv6.gateway": interface.gateway6,
+            "hwaddr": interface.mac,
+            "mtu": interface.mtu,
+        }
+        yield from ((f"{key}.{name}", value) for name, value in optional.items() if value is not None)
+    if up is not None:
+        yield "lxc.net.0.script.up", up
+
+
+def _with_broadcast(address: str) -> str:
+    """Append the broadcast address, which LXC 5.0 computes incorrectly if it is omitted."""
+    return f"{address} {IPv4Interface(address).network.broadcast_address}"
+
+
+def etc_files(spec: ContainerSpec) -> dict[str, str]:
+    """Return the files that go over the image's own, by name in /etc."""
+    hostname, network = spec.hostname or spec.name.replace(".", "-"), spec.network
+    addresses = [network.address, *([network.address6] if network.address6 else [])] if network else ["127.0.1.1"]
+    hosts = "".join(f"{address.partition('/')[0]} {hostname}\n" for address in addresses)
+    gateway = (network and network.gateway) or "127.0.0.1"
+    hosts += "".join(f"{address or gateway} {name}\n" for name, address in spec.hosts)
+    known = f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n{hosts}"
+    files = {"hosts": known, "hostname": f"{hostname}\n"}
+    if network is not None and network.nameserver:
+        search = f"search {network.search}\n" if network.search else ""
+        files["resolv.conf"] = f"{search}nameserver {network.nameserver}\n{STUB_OPTIONS}\n"
+    return files
+
+
+def write_etc(delta: Path, spec: ContainerSpec, images: Sequence[Path] = ()) -> None:
+    """Make the container's own layer with these files; they lie over the image's, which needs no mount.
+
+    Modes are set whatever the agent's umask is: these are the container's own / and /etc. What is there already is of
+    one that wrote nothing else (directory_pool.py).
+    """
+    owner, files = (spec.user_base, spec.user_base), etc_files(spec)
+    with suppress(FileNotFoundError):
+        if delta.parent.stat().st_uid != spec.user_base:
+            # The kernel empties it as the container's owner; of a layer where it may not, it makes a read-only one.
+            shutil.rmtree(delta.with_name("work"))
+    for folder in (f"{delta.parent}", f"{delta}", f"{delta}/etc"):
+        with suppress(FileExistsError):
+            os.mkdir(folder)
+        os.chmod(folder, FOLDER_MODE)
+        os.chown(folder, *owner)
+    links = set() if any(os.path.lexists(f"{image}/etc/{MTAB}") for image in images) else {MTAB}
+    for name in set(os.listdir(f"{delta}/etc")) - files.keys() - links:
+        os.unlink(f"{delta}/etc/{name}")
+    for name in links:
+        with suppress(FileExistsError):  # a reused layer already has the link
+            os.symlink("/proc/mounts", f"{delta}/etc/{name}")
+        os.lchown(f"{delta}/etc/{name}", *owner)
+    for name, text in files.items():
+        with held(os.open(f"{delta}/etc/{name}", os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC)) as file:
+            content = text.encode()
+            os.write(file, content)
+            os.ftruncate(file, len(content))
+            os.fchmod(file, FILE_MODE)
+            os.fchown(file, *owner)

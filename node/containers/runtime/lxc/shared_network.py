@@ -1,0 +1,179 @@
+"""Lets the containers of a gang share one network namespace.
+
+A network namespace exists as long as a process is in it. So nothing is mounted for it, and it has no record beside
+those of its containers. While an agent has containers of a group, it keeps a process inside (`cat` on one of the
+agent's pipes), so that the namespace exists before the first container, and LXC can be given a process. When the agent
+dies that process ends and the containers keep their network. The next agent puts a new one beside them. With the last
+process the namespace and its interfaces disappear.
+
+LXC mounts sysfs inside, which the kernel allows only to the owner of the network namespace. So the containers share a
+user namespace, too, made here with the range of ids that each of them would have had.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from node.base.host.mounts.idmap import write_maps
+from node.containers.network import rates
+from node.containers.network.bridges import NetworkError, mac_address, remove_interface, run, run_ip
+from node.containers.network.interface import NetworkSpec, host_end, host_ends
+from node.containers.runtime.spec import ContainerSpec
+
+TIMEOUT_S = 10.0
+RETRY_S = 0.05
+READY = b"here\n"
+KEEP = ("sh", "-c", "echo here; exec cat >/dev/null")
+
+
+class SharedNetworks:
+    """The shared networks of one agent's containers. All calls block, for some ten milliseconds if a namespace is made
+    or removed.
+
+    `cgroup_root` makes the names of interfaces unique to this agent; `first_process` returns a running container's pid.
+    """
+
+    def __init__(self, cgroup_root: str, first_process: Callable[[str], int | None]) -> None:
+        self._cgroup_root = cgroup_root
+        self._first_process = first_process
+        self._members: dict[str, set[str]] = {}
+        self._keepers: dict[str, subprocess.Popen[bytes]] = {}
+        self._lock = threading.Lock()
+
+    def know(self, spec: ContainerSpec) -> None:
+        """Count a container that a former agent started."""
+        if spec.network is not None and spec.network.group:
+            with self._lock:
+                self._members.setdefault(spec.network.group, set()).add(spec.name)
+
+    def enter(self, spec: ContainerSpec) -> int | None:
+        """Return a process whose network and user namespaces the container is to have; None: its own. NetworkError."""
+        if spec.network is None or not spec.network.group:
+            return None
+        group = spec.network.group
+        with self._lock:
+            members = self._members.setdefault(group, set())
+            members.add(spec.name)
+            keeper = self._keepers.get(group)
+            if keeper is None or keeper.poll() is not None:
+                living = next(filter(None, map(self._first_process, members)), None)
+                keeper = _keeper_beside(living) if living is not None else self._made(spec, spec.network)
+                self._keepers[group] = keeper
+            return keeper.pid
+
+    def leave(self, name: str) -> None:
+        """A container is gone. When it was the last of its group, the network is removed. Idempotent."""
+        with self._lock:
+            for group in [group for group, members in self._members.items() if name in members]:
+                self._members[group].discard(name)
+                if not self._members[group]:
+                    self._end(group)
+
+    def _end(self, group: str) -> None:
+        del self._members[group]
+        if group in self._keepers:
+            _close(self._keepers.pop(group))
+        for name in host_ends(f"{self._cgroup_root}/{group}"):
+            remove_interface(name)
+
+    def _made(self, spec: ContainerSpec, network: NetworkSpec) -> subprocess.Popen[bytes]:
+        """Make the namespaces, and return the process that keeps them. It has the ids of root inside."""
+        maker = _inside("unshare", "--user", "--net")
+        try:
+            write_maps(maker.pid, spec.ids)
+            keeper = _keeper_beside(maker.pid)
+        except OSError as error:
+            raise NetworkError(f"no user namespace can be made for a shared network: {error}") from error
+        finally:
+            _close(maker)
+        try:
+            for index, interface in enumerate((network, *network.more)):
+                name = host_end(f"{self._cgroup_root}/{network.group}", index)
+                _connect(keeper.pid, name, f"eth{index}", interface)
+        except BaseException:
+            _close(keeper)
+            raise
+        return keeper
+
+
+def _connect(pid: int, name: str, inside: str, interface: NetworkSpec) -> None:
+    """Make one pair of interfaces as LXC would, loopback with the first. The host's end has a hardware address above
+    all others', or the bridge would take it for its own."""
+    remove_interface(name)
+    mtu = ("mtu", str(interface.mtu)) if interface.mtu else ()
+    address = "fe" + mac_address(name)[2:]
+    made = ("link", "add", name, "address", address, *mtu, "type", "veth", "peer", "name", inside, *mtu)
+    _ip_when_free(*made, "netns", str(pid))
+    run_ip("link", "set", name, "master", interface.bridge, "up")
+    if interface.rate_in:
+        script = rates.script(shutil.which("tc") or "tc", name, interface.rate_in)
+        run("sh", "-c", script)
+    lines = "".join(f"{line}\n" for line in _lines(inside, interface))
+    run("nsenter", "--target", str(pid), "--net", "--", "ip", "-batch", "-", text=lines)
+
+
+def _lines(inside: str, interface: NetworkSpec) -> Iterable[str]:
+    yield "link set lo up"
+    if interface.mac:
+        yield f"link set {inside} address {interface.mac}"
+    yield f"link set {inside} up"
+    yield f"address add {interface.address} broadcast + dev {inside}"
+    if interface.address6:
+        yield f"address add {interface.address6} dev {inside} nodad"
+    if interface.gateway:
+        yield f"route add default via {interface.gateway} dev {inside}"
+    if interface.gateway6:
+        yield f"route add ::/0 via {interface.gateway6} dev {inside}"
+
+
+def _ip_when_free(*arguments: str) -> None:
+    """Repeat `ip` until it works: the kernel removes the interfaces of an ended namespace with some delay."""
+    deadline = time.monotonic() + TIMEOUT_S / 4
+    while True:
+        try:
+            run_ip(*arguments)
+            break
+        except NetworkError as error:
+            if "File exists" not in str(error) or time.monotonic() > deadline:
+                raise
+            time.sleep(RETRY_S)
+
+
+def _keeper_beside(pid: int) -> subprocess.Popen[bytes]:
+    return _inside("nsenter", "--target", str(pid), "--user", "--net")
+
+
+def _inside(*entering: str) -> subprocess.Popen[bytes]:
+    """Start a process that is in other namespaces, and stays there until its input ends, or we do."""
+    command, both = [*entering, "--", *KEEP], subprocess.PIPE
+    try:
+        process = subprocess.Popen(
+            command,
+            stdin=both,
+            stdout=both,
+            stderr=subprocess.STDOUT,
+            cwd="/",  # a shell complains if it is gone, such as where somebody started the agent
+            start_new_session=True,
+        )
+    except OSError as error:
+        raise NetworkError(f"{entering[0]}: {error}") from error
+    assert process.stdout is not None
+    with process.stdout:
+        said = process.stdout.readline()
+    if said != READY:
+        _close(process)
+        raise NetworkError(f"{' '.join(entering)}: {said.decode(errors='replace').strip() or 'ended'}")
+    return process
+
+
+def _close(process: subprocess.Popen[bytes]) -> None:
+    if process.stdin is not None:
+        process.stdin.close()
+    process.kill()
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(TIMEOUT_S)

@@ -1,0 +1,56 @@
+"""Gives a container's command supplementary groups, which LXC itself can do only from 6.0.6 on.
+
+The container's init stays root and executes the launcher, which is mounted there. The launcher becomes the user with
+all groups, and executes the command. This is done only if there are such groups.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from node.containers.runtime.errors import StartError
+from node.containers.runtime.lxc.exec_failure import HEAD_BYTES, loader
+from node.containers.runtime.lxc.paths import PROGRAM
+from node.containers.runtime.spec import ContainerSpec
+
+NEEDED = {"setuid", "setgid"}
+
+
+def offer(program: Path | None) -> bool:
+    """Make the launcher executable for containers if it runs in any image; return whether it does."""
+    if program is None:
+        return False
+    with program.open("rb") as opened:
+        if loader(opened.read(HEAD_BYTES)):
+            return False
+    program.parent.chmod(0o711)  # independent of the agent's umask
+    return True
+
+
+def before_command(spec: ContainerSpec) -> tuple[str, ...]:
+    """Return the words before a command that give it all groups.
+
+    Unless the job added some, there are none if the command may not change its groups, nor for root, who gains nothing
+    from them.
+    """
+    of_image = spec.groups and spec.user[0] and set(spec.privileges.capabilities) >= NEEDED
+    if not of_image and not spec.added_groups:
+        return ()
+    uid, gid = spec.user
+    return PROGRAM, "as", str(uid), str(gid), ",".join(map(str, sorted({gid, *spec.groups, *spec.added_groups})))
+
+
+def switched(spec: ContainerSpec) -> ContainerSpec:
+    """Return the spec that LXC is to start: with root's ids, and the launcher before the command.
+
+    What the launcher needs is gone once it is another user than root, and no program gains it again. Raises StartError.
+    """
+    words = before_command(spec)
+    if not words:
+        return spec
+    kept = set(spec.privileges.capabilities)
+    if not spec.user[0] and "setgid" not in kept:
+        raise StartError(spec.name, "root can't be given more groups without the capability setgid; keep that one")
+    privileges = replace(spec.privileges, capabilities=tuple(sorted(kept | NEEDED if spec.user[0] else kept)))
+    return replace(spec, argv=words + spec.argv, user=(0, 0), privileges=privileges)

@@ -1,0 +1,107 @@
+"""The runtime without containers: plain processes on the host, for hosts without LXC and agents without root.
+
+There is no isolation at all: a command may do whatever the agent may. Time limits, bounded logs, exit codes, leases and
+survival of the agent are the same as with LXC, because the supervisor is the same. A spec that asks for more is refused
+by name (UnsupportedError). Callers that want to run it all the same use `protocol.reduced`, and say so.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+import trio
+
+from node.base.host.durable_file import text_of
+from node.containers.runtime import launcher
+from node.containers.runtime.directory import ContainerDirectory
+from node.containers.runtime.protocol import Usage
+from node.containers.runtime.runtime import Runtime, set_to_at_once, supervisor_options
+from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature
+from node.containers.runtime.workers import Orders, Workers
+
+TREE_MAX = 10_000
+"""Processes counted for one container; a fork bomb must not stop the agent."""
+
+
+class ProcessRuntime(Runtime):
+    def __init__(self, root: Path, program: Sequence[str]) -> None:
+        super().__init__(root, program)
+        self.workers = _PlainWorkers(self._root, self._program)
+
+    @property
+    def name(self) -> str:
+        return "process"
+
+    @property
+    def features(self) -> frozenset[Feature]:
+        return frozenset()
+
+    async def _set_to(self, name: str, work: Callable[..., None], *arguments: object) -> None:
+        await set_to_at_once(work, *arguments)
+
+    def _set_up(self, spec: ContainerSpec, directory: ContainerDirectory) -> None:
+        directory.write_orders(_orders(spec))
+
+    def _command(self, spec: ContainerSpec, directory: ContainerDirectory) -> tuple[list[str], dict[str, str]]:
+        return list(spec.argv), _environment(spec)
+
+    def _clean(self, name: str) -> None:
+        """The kernel kills the command of a dead supervisor; other processes that it had started can't be found."""
+
+    def _sample(self, name: str) -> Usage:
+        supervisor_pid = self._directory(name).supervisor_pid()
+        if supervisor_pid is None:
+            raise ProcessLookupError(name)
+        tree = _descendants(supervisor_pid)
+        samples = [_stat(pid) for pid in tree]
+        memory_bytes, cpu_ns = (sum(column) for column in zip(*samples, strict=True)) if samples else (0, 0)
+        return Usage(memory_bytes, cpu_ns, len(tree))
+
+
+class _PlainWorkers(Workers):
+    def files(self, spec: ContainerSpec) -> Mapping[str, bytes]:
+        return {"command": launcher.command(spec.argv, _environment(spec))}
+
+    async def enter(self, spec: ContainerSpec) -> Orders:
+        await trio.lowlevel.checkpoint()
+        return _orders(spec)
+
+
+def _orders(spec: ContainerSpec) -> Orders:
+    return [("kind", "process"), *supervisor_options(spec), ("workdir", spec.workdir)]
+
+
+def _environment(spec: ContainerSpec) -> dict[str, str]:
+    return {"PATH": DEFAULT_PATH, "HOME": _home(), **dict(spec.env)}
+
+
+def _home() -> str:
+    """The home directory of the agent's user, who is also the user of its tasks."""
+    try:
+        return pwd.getpwuid(os.geteuid()).pw_dir
+    except KeyError:
+        return "/"
+
+
+def _descendants(pid: int) -> list[int]:
+    descendants: list[int] = []
+    waiting = [pid]
+    while waiting and len(descendants) < TREE_MAX:
+        parent = waiting.pop()
+        children = text_of(Path(f"/proc/{parent}/task/{parent}/children")).split()
+        waiting += (new := [int(child) for child in children])
+        descendants += new
+    return descendants
+
+
+def _stat(pid: int) -> tuple[int, int]:
+    """Return (resident bytes, CPU nanoseconds including waited-for children) of a process; zeros if it is gone."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
+    except OSError:
+        return (0, 0)
+    ticks = sum(int(field) for field in fields[11:15])
+    return int(fields[21]) * os.sysconf("SC_PAGESIZE"), ticks * 1_000_000_000 // os.sysconf("SC_CLK_TCK")

@@ -1,0 +1,29 @@
+"""Compiles Fofoca's C programs next to their sources, so that agents need no compiler. Run when a package is built.
+
+python -m node.containers.runtime.programs
+"""
+
+from __future__ import annotations
+
+import shutil
+
+from node.containers.runtime import launcher, steps, supervisor
+from node.containers.runtime.lxc import cgroup_joiner
+
+SOURCES = (supervisor.SOURCE, launcher.SOURCE, steps.SOURCE)
+
+
+def main() -> None:
+    built = {source: supervisor.compiled(source, source.parent) for source in SOURCES}
+    if lxc_execute := shutil.which("lxc-execute"):  # the only one to try the library with
+        built[cgroup_joiner.SOURCE] = cgroup_joiner.build(cgroup_joiner.SOURCE.parent, lxc_execute)
+    for source, program in built.items():
+        for former in source.parent.glob(f"{source.stem}-*"):
+            if former != program:
+                former.unlink()
+        if program is not None:
+            program.chmod(0o755)  # whatever the umask is: the users of containers execute it
+
+
+if __name__ == "__main__":
+    main()

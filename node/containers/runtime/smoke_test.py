@@ -1,0 +1,73 @@
+"""Tries whether containers run on this host, by starting one as an agent would.
+
+Only that shows what a host forbids that is itself a container. The trial has files and control groups of its own,
+which it removes, so an agent may run beside it. It has no network.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+import trio
+
+from node.base.host.cgroups import CgroupError
+from node.base.host.errors import HostError
+from node.base.host.preflight.checks import Finding, Severity
+from node.base.host.preflight.host_view import HostView
+from node.containers.runtime.errors import ContainerError
+from node.containers.runtime.factory import open_runtime
+from node.containers.runtime.lxc.exec_failure import NOT_FOUND
+from node.containers.runtime.spec import ContainerSpec
+
+NAME = "a container, tried"
+WHOLE = "/run/fofoca-whole"
+UNCOVER = f"mkdir -p {WHOLE}/proc {WHOLE}/sys && mount -t proc proc {WHOLE}/proc && mount -t sysfs sysfs {WHOLE}/sys"
+COVERED = (
+    "mounts cover parts of /proc or /sys, such as {}, so Linux lets no container mount its own. If this host is itself "
+    "a container, allow nesting where it is started (LXC: nesting.conf); until its next boot this does it"
+)
+ELSEWHERE = "if this host is itself a container, allow nesting where it is started, or take a virtual machine"
+
+
+def try_container(host: HostView) -> Finding:
+    """Start a container and remove it again; takes a second, and some more where programs have to be compiled."""
+    try:
+        why = _in_folder(host)
+    except (ContainerError, CgroupError, HostError, OSError) as error:
+        why = str(error)
+    if not why:
+        return Finding(NAME, Severity.OK, "it runs")
+    if "Failed to mount" in why and (covered := host.covered_kernel_files()):
+        return Finding(NAME, Severity.ERROR, why, COVERED.format(covered), UNCOVER)
+    return Finding(NAME, Severity.ERROR, why, "no task could start here", ELSEWHERE)
+
+
+def _in_folder(host: HostView) -> str:
+    folder = Path(tempfile.mkdtemp(prefix=".trial.", dir=host.nearest(host.data_directory)))
+    try:
+        folder.chmod(0o711)
+        (folder / "image").mkdir()
+        (folder / "image").chmod(0o755)
+        return trio.run(_run, folder, host.first_user_id)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+async def _run(folder: Path, user_base: int) -> str:
+    """Return what went wrong. The image is empty: a container that gets as far as missing its command has it all."""
+    runtime = await open_runtime("lxc", folder, f"fofoca-trial-{os.getpid()}")
+    spec = ContainerSpec(
+        name="trial", argv=("/nothing",), rootfs=folder / "image", user_base=user_base,
+        memory_bytes=64 << 20, cpu_milli=100, pids_max=64, time_limit_s=30,
+    )  # fmt: skip
+    try:
+        await runtime.prepare(spec)
+        await runtime.start(spec)
+        ending = await runtime.wait(spec.name)
+    finally:
+        with trio.CancelScope(shield=True):
+            await runtime.purge()
+    return "" if ending.exit_code == NOT_FOUND else ending.error or f"it ended with code {ending.exit_code}"

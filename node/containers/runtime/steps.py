@@ -1,0 +1,80 @@
+"""Builds srun.c, which starts a job's steps on its nodes, and reads its list of steps.
+
+The job's own user may write to that list. So its content is not trusted beyond that user's job, and is read within
+bounds.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from node.containers.runtime import supervisor
+
+SOURCE = Path(__file__).with_name("srun.c")
+PROGRAM, FURTHER = "srun", "fofoca-slurm"
+STEPS = "steps"
+"""The name of the list, which lies beside a job's script."""
+_HEAD = struct.Struct("<IIII")
+_STEP = struct.Struct("<IIIIiiqqqq64s128s")
+KEPT = 1024
+BYTES_MAX = _HEAD.size + KEPT * _STEP.size
+
+
+class Step(msgspec.Struct, frozen=True, array_like=True):
+    """One of a job's steps; `nodes` by their places among the job's. `ended_unix_s` 0: it runs."""
+
+    id: int
+    name: str
+    tasks: int
+    nodes: tuple[int, ...]
+    code: int
+    started_unix_s: float
+    ended_unix_s: float
+    cpu_s: float = 0.0
+    peak_bytes: int = 0
+
+
+class TaskSteps(msgspec.Struct, frozen=True, array_like=True):
+    """The steps of a container; while it runs, what all of it uses."""
+
+    steps: tuple[Step, ...] = ()
+    cpu_s: float = 0.0
+    memory_bytes: int = 0
+
+
+def build(cache: Path) -> Path | None:
+    """Return the program; None if no compiler works. Blocks for about a second the first time."""
+    return supervisor.compiled(SOURCE, cache)
+
+
+def read(path: Path) -> tuple[Step, ...]:
+    with suppress(OSError):
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        with open(descriptor, "rb") as file:
+            return tuple(sorted(_steps(file.read(BYTES_MAX)), key=lambda step: step.id))
+    return ()
+
+
+def _steps(content: bytes) -> Iterator[Step]:
+    whole = (len(content) - _HEAD.size) // _STEP.size * _STEP.size
+    for fields in _STEP.iter_unpack(content[_HEAD.size : _HEAD.size + max(0, whole)]):
+        id_, runs, tasks, _, code, _, started_ms, ended_ms, cpu_ms, peak_kb, name, nodes = fields
+        if started_ms <= 0:
+            continue
+        yield Step(
+            id_,
+            name.split(b"\0")[0].decode("utf-8", "replace"),
+            tasks,
+            tuple(place for place in range(8 * len(nodes)) if nodes[place // 8] >> place % 8 & 1),
+            code,
+            started_ms / 1000,
+            0.0 if runs else ended_ms / 1000,
+            max(0, cpu_ms) / 1000,
+            max(0, peak_kb) << 10,
+        )

@@ -1,0 +1,95 @@
+/* Part of supervise.c: a range worker, which supervises a range's short tasks in sequence without involving the
+ * agent.
+ *
+ * All workers of a range read tasks from one shared file description, so the kernel gives each task to exactly one
+ * worker. A task gets a directory only when it writes output or becomes long-running. A long-running task becomes a
+ * regular container: its worker leaves the range and supervises only that task. node/containers/runtime/range_directory.py
+ * documents the files. */
+
+static struct {
+    int active, worker, top, lock, tasks, journal, has_directory;  /* active: this process is a range worker */
+    int64 position;                                   /* the task's position in the range */
+    char task[TASK_BYTES], *name;
+} range;
+
+/* Append a record to the journal. Return whether it was written completely. */
+static int append_journal(const char *what, const char *more) {
+    char line[2048];
+    int length = snprintf(line, sizeof line, "\n%s %d %lld %s", what, range.worker, range.position, more);
+    if (length > (int)sizeof line - 3) length = sizeof line - 3;
+    for (int i = 1; i < length; i++) if (line[i] == '\n') line[i] = '\t';
+    memcpy(line + length, " .\n", 3);
+    return write(range.journal, line, length + 3) == length + 3;
+}
+
+static int has_directory(void) {
+    if (range.active && !range.has_directory) range.has_directory = mkdir(range.name, 0700) == 0 && chdir(range.name) == 0;
+    return !range.active || range.has_directory;
+}
+
+/* Turn the current, long-running task into a regular container, and leave the range. */
+static void leave_range(void) {
+    char path[2 * TEXT_MAX];
+    int lock = has_directory() ? open("spec", O_RDONLY | O_CREAT | O_CLOEXEC, 0600) : -1;
+    snprintf(path, sizeof path, "%s/%s", config.containers, range.name);
+    self.long_running_at = 0;
+    if (lock >= 0 && flock(lock, LOCK_EX) == 0 && dup3(lock, LOCK_FD, O_CLOEXEC) >= 0) {
+        memset(buffer, ' ', EXIT_BYTES), buffer[EXIT_BYTES] = 0;
+        record(".exit", ".exit", buffer), record_supervisor(), record_running();
+        if (renameat(range.top, range.name, AT_FDCWD, path) == 0 && append_journal("lasts", config.within)) range.active = 0;
+    }
+    if (range.active) fail("cannot create the task's directory: %s", strerror(errno)), self.shut_down = 1, kill_all();
+    else close(range.lock), close(range.tasks), close(range.journal), close(range.top), close(STATUS_FD);
+    if (lock >= 0) close(lock);
+}
+
+/* Read the next task. The agent may truncate the file concurrently, in which case the record's last byte is 0. */
+static int read_task(void) {
+    int size = config.task_bytes;
+    if (size > TASK_BYTES || now_ms(CLOCK_BOOTTIME) >= config.until_ms) return 0;
+    if (read(range.tasks, range.task, size) != size || range.task[size - 1] != '.') return 0;
+    for (char *at = range.task; *at; at += strlen(at) + 1) switch (*at) {
+        case 'p': range.position = strtoll(at + 1, NULL, 10); break;
+        case 'n': range.name = at + 1; break;
+        case 'l': snprintf(config.label, TEXT_MAX, "%s", at + 1); break;
+        case 'V': if (!request.has_session) add_variable(at + 1);
+    }
+    return append_journal("began", "");
+}
+
+static void run_tasks(void) {
+    static __typeof__(self) new;
+    struct head head = request.head;
+    new = self;
+    while (range.active && read_task()) {
+        if (config.guest) reset_counters(), start_guest(range.task, config.task_bytes - 1);
+        else start(request_argv());
+        self.long_running_at = now_ms(CLOCK_BOOTTIME) + config.lasting_ms;
+        if (self.error[0] && self.child > 0) kill_all();
+        if (self.child > 0 || self.phase == RUNNING) supervise();
+        if (!finish() || self.error[0] || self.is_last) break;
+        if (self.out.pipe >= 0 || self.err.pipe >= 0) close_writer();      /* the writer is blocked on this task's file */
+        int own[] = {self.out.pipe, self.out.file, self.out.times, self.err.pipe, self.err.file, self.err.times};
+        for (size_t i = 0; i < sizeof own / sizeof *own; i++) if (own[i] >= 0) close(own[i]);
+        if (range.active && range.has_directory && fchdir(range.top) < 0) break;
+        self = new, request.head = head, range.has_directory = 0;
+    }
+    if (range.active) append_journal("left", "");
+}
+
+static int run_workers(const char *directory, const char *file, int first, int count) {
+    for (range.worker = first; count > 1 && fork() != 0;)      /* workers are siblings, because each kills all its descendants */
+        if (++range.worker == first + count) {
+            close(STATUS_FD), close(LOCK_FD);
+            while (wait(NULL) > 0) {}
+            return 0;
+        }
+    if (chdir(directory) < 0) return 2;
+    prepare(), read_config(file), read_command();
+    range.lock = fcntl(LOCK_FD, F_DUPFD_CLOEXEC, LOCK_FD), range.tasks = fcntl(0, F_DUPFD_CLOEXEC, LOCK_FD);
+    range.top = open(".", O_RDONLY | O_CLOEXEC), range.journal = open("journal", O_WRONLY | O_APPEND | O_CLOEXEC);
+    close(0), range.active = open("/dev/null", O_RDONLY) == 0;
+    if (config.guest) watch_memory(), find_server(), join();
+    if (!self.error[0]) run_tasks();
+    return 0;
+}

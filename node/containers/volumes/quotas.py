@@ -1,0 +1,95 @@
+"""How much disk operators allow to users' own volumes, by the nodes' labels and by account: `volumes/NAME` of the
+cluster's settings.
+
+They are kept beside the scheduler's settings and not among them: nodes of earlier releases drop a whole message of
+settings that has a kind which they don't know.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import msgspec
+
+from node.base.errors import Busy
+from node.peers.shared_map import SharedMap
+from scheduler.model.job import Constraint
+from scheduler.model.settings import Account, AnySetting, Partition, Setting, User, check_setting
+from scheduler.model.spec.files import BYTES_MAX
+from scheduler.model.spec.part import require
+from scheduler.placement.fit import first_unmet
+
+KIND = "volumes"
+ROOMS_MAX = 1_000
+OWNERS_SHARE = 2
+"""One user's volumes take half of a room at most."""
+
+
+class VolumeRoom(Setting, frozen=True, tag=KIND):
+    """How much the own volumes of these users and accounts (none: of everybody) may take together, on each node that
+    meets the constraints."""
+
+    size_bytes_max: int
+    constraints: tuple[Constraint, ...] = ()
+    users: tuple[str, ...] = ()
+    accounts: tuple[str, ...] = ()
+
+    def is_for(self, owner: str, settings: Mapping[str, AnySetting]) -> bool:
+        """Whether a user is named, or is one of an account that is; `settings`: the scheduler's."""
+        if owner in self.users or not (self.users or self.accounts):
+            return True
+        user, accounts = settings.get(f"user/{owner}"), (settings.get(f"account/{name}") for name in self.accounts)
+        by_default = isinstance(user, User) and user.account in self.accounts
+        return by_default or any(isinstance(each, Account) and owner in each.users for each in accounts)
+
+
+class RoomEntry(msgspec.Struct, frozen=True, array_like=True):
+    """Without a room it was removed. Of two, the greater version counts."""
+
+    name: str
+    room: VolumeRoom | None
+    version: int = 0
+
+
+class Rooms(SharedMap[RoomEntry]):
+    """All that this node has heard of."""
+
+    def __init__(self, path: Path) -> None:
+        decode = msgspec.msgpack.Decoder(list[RoomEntry]).decode
+        super().__init__(path, decode, lambda each: each.name, lambda each: (each.version, repr(each.room)))
+
+    def settings(self) -> dict[str, VolumeRoom]:
+        """Return those that are set, by KIND/NAME."""
+        return {f"{KIND}/{name}": each.room for name, each in sorted(self._entries.items()) if each.room is not None}
+
+    def on(self, labels: Mapping[str, str]) -> list[VolumeRoom]:
+        """Return those of a node with these labels."""
+        return [each for each in self.settings().values() if first_unmet(each.constraints, labels) is None]
+
+    def check(self, name: str, room: VolumeRoom) -> None:
+        """Raise InvalidSpec for what makes no sense, Busy for one too many."""
+        require(1 << 20 <= room.size_bytes_max <= BYTES_MAX, "size_bytes_max", room.size_bytes_max, "from 1M to 1P")
+        check_setting(
+            f"partition/{name}", Partition(constraints=room.constraints, users=room.users, accounts=room.accounts)
+        )
+        if name not in self._entries and len(self._entries) >= ROOMS_MAX:
+            raise Busy(f"{ROOMS_MAX:,} names of {KIND}/NAME have been set; take one of those")
+
+
+def why_full(
+    rooms: Iterable[VolumeRoom], owner: str, taken: Mapping[str, int], settings: Mapping[str, AnySetting]
+) -> str:
+    """Say why a user gets no further volume on a node with these rooms; "" if one of them has space. `taken`: by each
+    user's volumes there."""
+    why = f"operators allow {owner} no volumes there (fofoca settings set {KIND}/NAME)"
+    for room in (each for each in rooms if each.is_for(owner, settings)):
+        own, most = taken.get(owner, 0), room.size_bytes_max
+        together = sum(size for user, size in taken.items() if room.is_for(user, settings))
+        if own >= most // OWNERS_SHARE:
+            why = f"the volumes of {owner} there take {own >> 20} MiB of {most // OWNERS_SHARE >> 20}"
+        elif together >= most:
+            why = f"the volumes of all users there take {together >> 20} MiB of {most >> 20}"
+        else:
+            return ""
+    return why

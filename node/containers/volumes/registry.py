@@ -1,0 +1,111 @@
+"""Remembers on which node each user's own volume lies, the same on every node, also while that node is away.
+
+All nodes have the same (node/peers/shared_map.py): a job must never begin with an empty volume elsewhere because nobody
+could say where its data is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from itertools import count
+from pathlib import Path
+
+import msgspec
+
+from node.base.errors import Busy
+from node.peers.shared_map import SharedMap
+
+VOLUMES_MAX, OWNERS_MAX = 50_000, 200
+"""The most volumes in a cluster, and of one owner. Deleted volumes do not count."""
+TOMBSTONES_MAX = 10_000
+"""How many deletions are remembered. A node that was offline for longer can bring a deleted volume's entry back."""
+
+
+class OwnVolume(msgspec.Struct, frozen=True, array_like=True):
+    """A volume of one user. `node`: where it lies; "" for one that was removed. Of two, the greater version counts.
+
+    `was`: its former name, of one that was set aside because that name came to mean another volume, or none.
+    `created`: the directory has existed on `node`, so its absence means that data is missing. Setting it does not raise
+    the version, so it never undoes a concurrent deletion. Earlier releases drop the field.
+    """
+
+    owner: str
+    name: str
+    node: str
+    version: int
+    was: str = ""
+    created: bool = False
+
+    @property
+    def key(self) -> str:
+        return f"{self.owner}/{self.name}"
+
+
+decode = msgspec.msgpack.Decoder(list[OwnVolume]).decode
+
+
+class VolumeBook(SharedMap[OwnVolume]):
+    """All own volumes that this node has heard of."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, decode, lambda each: each.key, lambda each: (each.version, (each.node, each.created)))
+
+    def merge(self, entries: Iterable[OwnVolume]) -> list[OwnVolume]:
+        """Store and return the entries that are newer than the known ones, then drop the oldest excess tombstones."""
+        newer = super().merge(entries)
+        if newer and len(self._entries) > TOMBSTONES_MAX:
+            tombstones = sorted((each.version, key) for key, each in self._entries.items() if not each.node)
+            for _, key in tombstones[:-TOMBSTONES_MAX]:
+                del self._entries[key]
+        return newer
+
+    def get(self, owner: str, name: str) -> OwnVolume | None:
+        """Return a volume's entry, or None if the volume is unknown or deleted."""
+        known = self._entries.get(f"{owner}/{name}")
+        return known if known is not None and known.node else None
+
+    def of(self, owner: str) -> list[OwnVolume]:
+        """Return a user's volumes, by name; "": everybody's."""
+        there = (each for each in self._entries.values() if each.node and owner in ("", each.owner))
+        return sorted(there, key=lambda each: (each.owner, each.name))
+
+    def node_of(self, owner: str, name: str) -> str:
+        """Return where a volume lies; "" for one that is not there."""
+        known = self._entries.get(f"{owner}/{name}")
+        return known.node if known is not None else ""
+
+    def next(self, owner: str, name: str, node: str, unix_s: float) -> OwnVolume:
+        """Return the entry that takes the present one's place; Busy where there are too many."""
+        if node and not self.node_of(owner, name):
+            self.check_limits(owner, 1)
+        return self._after(owner, name, node, unix_s)
+
+    def check_limits(self, owner: str, count: int) -> None:
+        """Raise Busy if `count` more volumes would exceed the owner's limit or the cluster's."""
+        owners = [each.owner for each in self._entries.values() if each.node]
+        advice = "remove some with `fofoca volume rm`"
+        if (own := owners.count(owner)) + count > OWNERS_MAX:
+            raise Busy(f"{owner} has {own} volumes, and the limit is {OWNERS_MAX}; {advice}")
+        if len(owners) + count > VOLUMES_MAX:
+            raise Busy(f"the cluster has {len(owners):,} volumes, and the limit is {VOLUMES_MAX:,}; {advice}")
+
+    def is_superseded(self, owner: str, name: str, node: str) -> bool:
+        """Whether files of this name on a node are not the volume: that lies elsewhere, or was deleted."""
+        known = self._entries.get(f"{owner}/{name}")
+        return known is not None and known.node != node
+
+    def aside(self, owner: str, name: str, node: str, folders: Container[str], unix_s: float) -> OwnVolume:
+        """Return the entry by which superseded files become a volume of their own. `folders`: the owner's on that node.
+
+        No bound keeps it back, for the files are there. One that a crash left without its folder is taken again.
+        """
+        for number in count(1):
+            new = f"{name}-on-{node}{f'-{number}' if number > 1 else ''}"
+            known = self._entries.get(f"{owner}/{new}")
+            if new not in folders and (known is None or not known.node or (known.node, known.was) == (node, name)):
+                break
+        return self._after(owner, new, node, unix_s, was=name)
+
+    def _after(self, owner: str, name: str, node: str, unix_s: float, was: str = "") -> OwnVolume:
+        before = self._entries.get(f"{owner}/{name}")
+        return OwnVolume(owner, name, node, max(before.version + 1 if before else 0, int(unix_s * 1000)), was)

@@ -1,0 +1,232 @@
+"""The API's access to the scheduler: jobs of this home, and the state of the cluster.
+
+Adds what the scheduler can't know: the image that a name means today, sealed secrets, and waiting clients.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, cast
+
+import msgspec
+import trio
+from trio.lowlevel import ParkingLot
+
+from node.base.errors import InvalidValue
+from node.base.security.job_secrets import JobSecrets
+from node.containers.images.exchange import ImageExchange
+from node.containers.volumes.user_volumes import OwnVolumes
+from node.driver.driver import SchedulerDriver
+from scheduler.forecast import Forecast
+from scheduler.home.explain import Explanation
+from scheduler.home.updates import UpdateStatus
+from scheduler.model.events import (
+    DeployService,
+    Event,
+    SetSchedule,
+    SubmitJob,
+    SubmitJobs,
+    UpdateJob,
+)
+from scheduler.model.job import Constraint, JobSpec, Operator, State
+from scheduler.model.schedule import Schedule, ScheduleView
+from scheduler.model.service import ServiceView
+from scheduler.model.spec.user import HOST_IMAGE
+from scheduler.settings.job_policy import NODE
+
+
+class HomeService:
+    """Jobs of this home, and nodes as this one sees them."""
+
+    def __init__(
+        self,
+        driver: SchedulerDriver,
+        images: ImageExchange,
+        secrets: JobSecrets,
+        *,
+        image_required: bool,
+        volumes: OwnVolumes | None = None,
+        require_space: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`require_space` raises DiskFull where nothing new can be kept."""
+        self.machine = driver.machine
+        self.ask: Callable[[Event], Awaitable[Any]] = driver.ask
+        """Gives the machine an order that needs nothing added, and returns its answer once that is durable."""
+        self._dry_run = driver.dry_run
+        self._images = images
+        self._secrets = secrets
+        self._image_required = image_required
+        self._volumes = volumes
+        self._require_space = require_space
+        self._waiting: dict[int, ParkingLot] = defaultdict(ParkingLot)
+
+    async def submit(self, owner: str, spec: JobSpec, key: str = "") -> int:
+        """Take a job; once this returns its id, the job survives this node's crash.
+
+        A second submission of the same owner and `key` gets the first one's id. Raises InvalidSpec, UnknownImage,
+        InvalidValue or DiskFull with nothing changed.
+        """
+        self._require_space_for(owner, key)
+        event = SubmitJob(owner, await self.resolve_spec(owner, spec), time.time(), key)
+        if event.spec.files.own_volumes and not self.machine.has_taken(owner, key):
+            self.machine.parts.home.intake.check(event)
+            await self._provide_volumes(owner, event.spec)
+        job_id = await self.ask(event)
+        assert isinstance(job_id, int)
+        return job_id
+
+    def _require_space_for(self, owner: str, key: str) -> None:
+        """A repeated submission is answered even when space is short. Otherwise the client would ask another node,
+        which would run the job too.
+        """
+        if not self.machine.has_taken(owner, key):
+            self._require_space()
+
+    async def resolve_spec(self, owner: str, spec: JobSpec, known: JobSpec | None = None) -> JobSpec:
+        """Return the spec as this node's machine takes it: the image resolved, secrets sealed. UnknownImage.
+
+        Secrets that are those of the `known` spec are sealed as they are there, and an image that was found stays.
+        """
+        if known is None or not spec.image_digest:
+            spec = await self._resolved(spec)
+        spec = self._secrets.seal(owner, spec, *([known.files] if known is not None else []))
+        return self._named(spec)
+
+    async def resolve_site_spec(self, owner: str, spec: JobSpec) -> JobSpec:
+        """Resolve a site's spec and check its volumes. A new volume is created when the site's container starts."""
+        spec = await self.resolve_spec(owner, spec)
+        await self._provide_volumes(owner, spec, dry_run=True)
+        return spec
+
+    async def _provide_volumes(self, owner: str, spec: JobSpec, *, dry_run: bool = False) -> dict[str, str]:
+        """Create the new volumes of a resolved spec, and return the node of each. A dry run only chooses the nodes.
+
+        Call this after all other checks of a request, so that a refused request leaves no volume behind.
+        """
+        if self._volumes is None:
+            return {}
+        planned = await self._volumes.place(self.machine, owner, spec, {})
+        if not dry_run:
+            await self._volumes.create(owner, planned)
+        return planned
+
+    async def submit_all(self, owner: str, specs: Sequence[JobSpec], key: str = "") -> list[int]:
+        """Take a list of jobs, all or none; once this returns their ids they all survive this node's crash.
+
+        Each job's own key is `key` with its place in the list. Raises what `submit` does, the field's name beginning
+        with the place, as in `[3].cpu`.
+        """
+        self._require_space_for(owner, _key_of(key, 0))
+        unix_s = time.time()
+        jobs: list[SubmitJob] = []
+        for place, spec in enumerate(specs):
+            with _at_position(place):
+                whole = await self.resolve_spec(owner, spec)
+            jobs.append(SubmitJob(owner, whole, unix_s, _key_of(key, place)))
+        if self._volumes is not None and any(each.spec.files.own_volumes for each in jobs):
+            planned: dict[str, str] = {}
+            for place, checked in enumerate(self.machine.parts.home.intake.check_all(jobs)):
+                if isinstance(checked, JobSpec):
+                    with _at_position(place):
+                        planned |= await self._volumes.place(self.machine, owner, jobs[place].spec, planned)
+            await self._volumes.create(owner, planned)
+        ids = await self.ask(SubmitJobs(tuple(jobs), unix_s))
+        assert isinstance(ids, list)
+        return ids
+
+    async def set_schedule(self, schedule: Schedule, *, new: bool, test: bool, by: str) -> ScheduleView:
+        """Have a job run at the schedule's times from now on; raises what `submit` does, and NotPossible if it should
+        be `new` and is not. `test`: change nothing."""
+        spec = await self.resolve_spec(schedule.owner, schedule.spec)
+        event = SetSchedule(msgspec.structs.replace(schedule, spec=spec), time.time(), new, test, by)
+        if spec.files.own_volumes:
+            self._dry_run(msgspec.structs.replace(event, test=True))
+            await self._provide_volumes(schedule.owner, spec, dry_run=test)
+        return cast("ScheduleView", await self.ask(event))
+
+    async def deploy(self, event: DeployService) -> ServiceView:
+        """Deploy a service whose spec is resolved, or only plan that. Raises the same errors in both cases."""
+        if event.spec.files.own_volumes:
+            self._dry_run(msgspec.structs.replace(event, plan=True))
+            await self._provide_volumes(event.owner, event.spec, dry_run=event.plan)
+        return cast("ServiceView", await self.ask(event))
+
+    async def forecast(self, owner: str, spec: JobSpec) -> Forecast:
+        """Return what would become of a job; raises what a submission would."""
+        self._require_space()
+        spec = await self.resolve_spec(owner, spec)
+        self.machine.parts.home.intake.check(SubmitJob(owner, spec, time.time()))
+        if nodes := set((await self._provide_volumes(owner, spec, dry_run=True)).values()):
+            at_volumes = Constraint(NODE, Operator.IN, tuple(nodes))
+            spec = msgspec.structs.replace(spec, constraints=(*spec.constraints, at_volumes))
+        return self.machine.forecast(owner, spec, trio.current_time())
+
+    def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
+        """Return why a job would wait however little else ran."""
+        return self.machine.warnings(owner, self._named(spec), trio.current_time())
+
+    def _named(self, spec: JobSpec) -> JobSpec:
+        own = self._volumes if spec.files.volumes else None
+        return spec if own is None else own.named(self.machine, spec)
+
+    def explain(self, job_id: int) -> Explanation:
+        """Return why the job waits, or where it runs and why there."""
+        why = self.machine.explain(job_id, trio.current_time())
+        own = self.machine.spec(job_id).files.own_volumes
+        if not own or self._volumes is None or why.state is not State.PENDING:
+            return why
+        node = self._volumes.book.node_of(self.machine.job(job_id, count=0).owner, own[0])
+        return (
+            msgspec.structs.replace(why, summary=f"{why.summary}; its volume {own[0]} lies on {node}") if node else why
+        )
+
+    async def update_job(self, change: UpdateJob) -> UpdateStatus:
+        """Give a live job, or tasks of it that run, other limits; return how it went, once that is known.
+
+        Raises InvalidSpec, UnknownJob, NotPossible or ForOperators with nothing changed.
+        """
+        job_id, revision = change.job_id, await self.ask(change)
+        while not (view := self.machine.update_status(job_id)).done and view.revision == revision:
+            await self._changed(job_id)
+        return view
+
+    async def wait(self, job_id: int, wait_s: float) -> None:
+        """Return when the job is final, or after `wait_s`; UnknownJob."""
+        with trio.move_on_after(wait_s):
+            while not self.machine.job_state(job_id).final:
+                await self._changed(job_id)
+
+    async def _changed(self, job_id: int) -> None:
+        await self._waiting[job_id].park()
+
+    def changed(self, job_id: int) -> None:
+        self._waiting.pop(job_id, ParkingLot()).unpark_all()
+
+    async def _resolved(self, spec: JobSpec) -> JobSpec:
+        if spec.image == HOST_IMAGE:
+            return spec
+        if spec.image:
+            digests = await self._images.digest_of(spec.image)
+            life = spec.life
+            if not life.stop_signal and (stop_signal := self._images.stop_signal(digests)):
+                life = msgspec.structs.replace(life, stop_signal=stop_signal)
+            return msgspec.structs.replace(spec, image_digest=digests, life=life)
+        if self._image_required:
+            raise InvalidValue("image", "", "expected the name of an image, such as busybox: containers need one here")
+        return spec
+
+
+@contextmanager
+def _at_position(position: int) -> Iterator[None]:
+    """Prefix the field of an InvalidValue with the job's position in its list."""
+    try:
+        yield
+    except InvalidValue as error:
+        raise InvalidValue(f"[{position}].{error.field}", error.value, error.expected) from None
+
+
+def _key_of(key: str, place: int) -> str:
+    return f"{key} [{place}]" if key else ""

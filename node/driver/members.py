@@ -1,0 +1,293 @@
+"""Passes gossip's news about members to the scheduler: who is there, under which number, and what they publish.
+
+Translates and decides nothing, except this node's own number, which `scheduler.model.node_numbers` chooses. A member
+counts as up for the machine once gossip says that it is alive and its card (number, API address) is known.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+import msgspec
+import trio
+
+from cluster import Member, MemberChanged, StateChanged, Status
+from node.base import logs
+from node.base.errors import Busy, PeerError
+from node.driver.home_registry import HomeRegistry, decode
+from node.peers.gossip import GossipService
+from node.peers.rpc import Peers
+from scheduler.model.events import Event, MemberForgotten, MemberUp
+from scheduler.model.gossip import became, heard
+from scheduler.model.job_id import NODE_NUMBER_MAX, SHORT_NUMBER_MAX
+from scheduler.model.node_numbers import NumberClaim, choose_number
+from scheduler.model.timeline import Timeline, Timelines
+
+CARD = "card"
+JOIN_LOG_S = 10.0
+HOMES = "homes"
+HOMES_TIMEOUT_S = 2.0
+TELLERS_MAX = 3
+
+log = logs.get("members")
+
+
+class NodeCard(msgspec.Struct, frozen=True, array_like=True):
+    """What a node says of itself in one life: its number (a claim until settled), which life, where its API is.
+
+    `timelines`: those that it answers for as a home.
+    """
+
+    number: int
+    settled: bool
+    boot_epoch: int
+    api_address: str
+    timelines: Timelines = ()
+
+
+_decode_card = msgspec.msgpack.Decoder(NodeCard).decode
+
+
+class Members:
+    """The other nodes, kept in step in the address book (Peers) and in the machine (by `post`)."""
+
+    def __init__(
+        self, me: str, gossip: GossipService, peers: Peers, api_address: str, homes: HomeRegistry | None = None
+    ) -> None:
+        self.homes = homes or HomeRegistry(None)
+        self._me = me
+        self._gossip = gossip
+        self._peers = peers
+        self._api_address = api_address
+        self._cards: dict[str, NodeCard] = {}
+        self._up: dict[str, NodeCard] = {}
+        self._number: int | None = None
+        self._boot_epoch = 0
+        self._timelines: tuple[Timeline, ...] = ()
+        self._claimants: set[str] = set()
+        self._met = trio.Event()
+        self._news = trio.Event()
+        self.outnumbered = trio.Event()
+        """Set when this node has to take another number, since an older node has the same."""
+        self._post: Callable[[Event], None] | None = None
+        peers.register(HOMES, self._on_homes)
+        self._appeared: Callable[[str], None] = lambda name: None
+
+    def alive(self) -> Sequence[str]:
+        """Return the names of the other nodes whose agents can be asked."""
+        return list(self._up)
+
+    def names(self) -> Sequence[str]:
+        return [each.name for each in self._gossip.members() if each.name != self._me]
+
+    def renamed(self, name: str) -> str:
+        """Return what a node that is gone is called now, if its host has another name: a timeline stays with its
+        directory."""
+        lives = {self._me: self._timelines, **{other: card.timelines for other, card in self._up.items()}}
+        begun = self.homes.timelines(name) if name not in lives else ()
+        return next((now for now, known in lives.items() if any(each.id in begun for each in known)), name)
+
+    # --- this node's number
+
+    @property
+    def number(self) -> int:
+        """This node's, once it is settled; 0 before."""
+        return self._number or 0
+
+    async def learn_homes(self, boot_epoch: int, timeout_s: float) -> bool:
+        """Learn from the others all homes that ever were; return whether that is all of them.
+
+        For a node that remembers nothing. It says so: if all nodes remember nothing, the cluster is new.
+        """
+        self.publish(0, boot_epoch, settled=False)
+        with trio.move_on_after(timeout_s):
+            await self._met.wait()
+            while not all(each.name in self._cards for each in self._others()):
+                await self._news.wait()
+        others = [each.name for each in self._others()]
+        older = [name for name in others if name not in self._claimants]
+        if others and not older:
+            self.homes.complete = True
+        for name in older[:TELLERS_MAX]:
+            await self.ask_homes(name)
+        return self.homes.complete
+
+    async def ask_homes(self, name: str) -> None:
+        """Learn which homes a node knows; one of the first release knows none."""
+        with suppress(PeerError, Busy, msgspec.MsgspecError):
+            self.homes.merge(decode(await self._peers.call(name, HOMES, b"", HOMES_TIMEOUT_S)))
+
+    async def _on_homes(self, _sender: str, _payload: bytes) -> bytes:
+        return self.homes.encoded()
+
+    async def claim_number(self, *, boot_epoch: int, seeds: bool, probe_interval_s: float, but: int = 0) -> int:
+        """Return the number this node takes for good; with seeds, waits until it has met another member.
+
+        `but`: not this one.
+        """
+        await self.meet(seeds)
+        mine = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=0)
+        while True:
+            former = [*self.homes.numbers(self._me), *([but] if but else [])]
+            number = choose_number(mine, self._claims(), former, self._highest_number())
+            if number == mine.number:
+                return number
+            mine = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=number)
+            self.publish(number, boot_epoch, settled=False)
+            await trio.sleep(self._settle_s(probe_interval_s))
+
+    def _highest_number(self) -> int:
+        """Nodes of the first release, which say nothing of timelines, would not find the homes of higher ones."""
+        old = any(card.settled and not card.timelines for card in self._cards.values())
+        return SHORT_NUMBER_MAX if old else NODE_NUMBER_MAX
+
+    async def meet(self, seeds: bool) -> None:
+        """With seeds, wait until another member was met, however long that takes."""
+        while seeds and not self._met.is_set():
+            log.info("waiting for a seed to answer before this node takes a number")
+            with trio.move_on_after(JOIN_LOG_S):
+                await self._met.wait()
+
+    def _settle_s(self, probe_interval_s: float) -> float:
+        """Return how long a claim must stand: until each claim made in ignorance of it has been heard here.
+
+        That is twice the time a rumour needs to reach all, which is about a probe interval for each doubling.
+        """
+        others = sum(member.name != self._me for member in self._gossip.members())
+        return 2 * probe_interval_s * (1 + others.bit_length()) if others else 0.0
+
+    def publish(self, number: int, boot_epoch: int, *, settled: bool) -> None:
+        self._number, self._boot_epoch = number if settled else None, boot_epoch
+        card = NodeCard(number, settled, boot_epoch, self._api_address, self._timelines)
+        self._gossip.set_state(CARD, msgspec.msgpack.encode(card))
+        if settled:
+            self._peers.set_own_home(number, self._timelines, boot_epoch)
+            self.homes.note(self._me, number, _newest(self._timelines), time.time())
+            for member in self._others():
+                self._compare_number(member.name)
+
+    def set_timelines(self, timelines: tuple[Timeline, ...]) -> None:
+        self._timelines = timelines
+        if self._number is not None:
+            self.publish(self._number, self._boot_epoch, settled=True)
+
+    def _tell_waiting(self) -> None:
+        self._news.set()
+        self._news = trio.Event()
+
+    def _others(self) -> list[Member]:
+        live = (Status.ALIVE, Status.SUSPECT)
+        return [each for each in self._gossip.members() if each.name != self._me and each.state in live]
+
+    def _claims(self) -> dict[str, NumberClaim]:
+        return {
+            name: NumberClaim(not card.settled, card.boot_epoch, name, card.number)
+            for name, card in self._cards.items()
+        }
+
+    # --- the others
+
+    def connect(self, post: Callable[[Event], None], appeared: Callable[[str], None]) -> None:
+        """From now on tell the machine, beginning with all that is known already; `appeared`: a node came up."""
+        self._post, self._appeared = post, appeared
+        for member in self._gossip.members():
+            self._follow(member)
+            for key, value in self._gossip.state_of(member.name).items():
+                self._heard(member.name, key, value)
+
+    def on_member(self, change: MemberChanged) -> None:
+        if change.member.name == self._me:
+            return
+        self._met.set()
+        self._tell_waiting()
+        if change.new is None:
+            self._forget(change.member.name)
+        else:
+            self._follow(change.member)
+
+    def on_state(self, change: StateChanged) -> None:
+        if change.name == self._me:
+            return
+        if change.key == CARD:
+            self._take_card(change.name, change.value)
+            if (member := self._gossip.member(change.name)) is not None:
+                self._follow(member)
+        else:
+            self._heard(change.name, change.key, change.value)
+
+    def _heard(self, name: str, key: str, value: bytes | None) -> None:
+        if name != self._me and self._post and (news := heard(name, key, value)) is not None:
+            self._post(news)
+
+    def _take_card(self, name: str, value: bytes | None) -> None:
+        if value is None:
+            self._cards.pop(name, None)
+            return
+        try:
+            card = _decode_card(value)
+            number = card.number if card.settled else None
+            self._peers.set_member(name, number, card.api_address, card.timelines, card.boot_epoch)
+        except (msgspec.MsgspecError, Busy) as error:
+            log.warning("a member's card can't be taken", name=name, why=str(error))
+            return
+        self._cards[name] = card
+        if card.settled:
+            self.homes.note(name, card.number, _newest(card.timelines), time.time())
+        else:
+            self._claimants.add(name)
+        self._tell_waiting()
+
+    def _compare_number(self, other: str) -> None:
+        """Two living nodes may have the same number, if each thought that the other was gone for good. The one that
+        started last gives way.
+
+        A node of the first release never does.
+        """
+        card = self._cards.get(other)
+        if card is None or not card.settled or card.number != self._number:
+            return
+        if not card.timelines or (card.boot_epoch, other) < (self._boot_epoch, self._me):
+            log.warning(
+                "another node has this one's number, so this one takes another", number=card.number, other=other
+            )
+            self.outnumbered.set()
+        else:
+            log.warning("another node has this one's number, and takes another", number=card.number, other=other)
+
+    def _follow(self, member: Member) -> None:
+        name = member.name
+        if name == self._me or self._post is None:
+            return
+        if name not in self._cards and CARD in (state := self._gossip.state_of(name)):
+            self._take_card(name, state[CARD])
+        if (away := became(name, member.state.name, None)) is None:
+            self._follow_up(member)
+        else:
+            self._follow_away(name, away)
+
+    def _follow_up(self, member: Member) -> None:
+        card = self._cards.get(member.name)
+        if card is None or not card.settled or self._post is None:
+            return
+        self._compare_number(member.name)
+        if self._up.get(member.name) != card:
+            self._up[member.name] = card
+            self._post(MemberUp(member.name, card.number, card.boot_epoch, card.timelines))
+            self._appeared(member.name)
+
+    def _follow_away(self, name: str, event: Event) -> None:
+        self._up.pop(name, None)
+        if self._post is not None:
+            self._post(event)
+
+    def _forget(self, name: str) -> None:
+        self._cards.pop(name, None)
+        self._claimants.discard(name)
+        self._peers.remove_member(name)
+        self._follow_away(name, MemberForgotten(name))
+
+
+def _newest(timelines: Sequence[Timeline]) -> str:
+    return timelines[0].id if timelines else ""

@@ -1,0 +1,85 @@
+"""Homes that are away, as their records in etcd show them, until other nodes stand in for them.
+
+A record goes into a machine as at its home's own start. That machine is asked, and never acts.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from node.base import logs
+from node.base.security.job_secrets import JobSecrets
+from node.containers.images.exchange import ImageExchange
+from node.driver.driver import SchedulerDriver
+from node.driver.home_service import HomeService
+from node.ledger.protocol import Content, LedgerError
+from node.ledger.row_check import node_number
+from scheduler import Scheduler
+from scheduler.core.records import JOBS, META, TASKS, read_table, task_key
+from scheduler.model.codec import encode
+from scheduler.model.config import SchedulerConfig
+from scheduler.model.events import MessagesReceived
+from scheduler.model.job import State
+from scheduler.model.messages import Item, Started
+from scheduler.model.task import AllocationId, TaskRecord
+
+KEPT_S = 3.0
+"""How old an answer may be: a large record takes a second to read."""
+READ_S = 8.0
+
+log = logs.get("records")
+
+
+class RecordedHomes:
+    """Reads the records of homes. `read` returns one, None where it is not in etcd."""
+
+    def __init__(
+        self, read: Callable[[str], Awaitable[Content | None]], config: SchedulerConfig, images: ImageExchange
+    ) -> None:
+        self._read = read
+        self._config = config
+        self._images = images
+        self._kept: dict[str, HomeService | None] = {}
+        self._one = trio.Lock()
+
+    async def jobs_of(self, home: str) -> HomeService | None:
+        """Return a home's jobs as they were moments ago; None where nobody but the home can tell."""
+        async with self._one:
+            if home not in self._kept:
+                self._kept[home] = await self._recorded(home)
+                trio.lowlevel.spawn_system_task(self._forget, home)
+            return self._kept[home]
+
+    async def _forget(self, home: str) -> None:
+        await trio.sleep(KEPT_S)
+        del self._kept[home]
+
+    async def _recorded(self, home: str) -> HomeService | None:
+        rows = None
+        try:
+            with trio.move_on_after(READ_S):
+                rows = await self._read(home)
+        except LedgerError as error:
+            log.warning("the record of a home that is away can't be read", home=home, why=str(error))
+        if rows is None:
+            return None
+        machine = Scheduler(self._config, home, node_number(rows), 1, 0)
+        await trio.to_thread.run_sync(_restore, machine, rows, trio.current_time())
+        driver = SchedulerDriver(machine, None)
+        return HomeService(driver, self._images, JobSecrets(None), image_required=False)
+
+
+def _restore(machine: Scheduler, rows: Content, now: float) -> None:
+    """Take over what a record has of jobs. It does not say whether an attempt runs; on other hosts it does by now."""
+    machine.restore(now, time.time(), {table: rows[table] for table in (JOBS, META, TASKS) if table in rows})
+    begun: defaultdict[str, list[Item]] = defaultdict(list)
+    for key, task in read_table(rows, TASKS, TaskRecord).items():
+        if task.state is State.PENDING and task.node not in ("", machine.node):
+            begun[task.node].append(Started(AllocationId(*task_key(key), task.attempt)))
+    for node, items in begun.items():
+        for message in encode(items):
+            machine.handle(now, MessagesReceived(node, message))

@@ -1,0 +1,120 @@
+"""The API's access to services: those that this node keeps, and what it knows of all others.
+
+Adds what the scheduler can't know: the image that a name means today, ports that this host uses, and waiting clients.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
+
+import trio
+from msgspec.structs import replace
+from trio.lowlevel import ParkingLot
+
+from node.base.errors import InvalidValue, NotPermitted
+from node.containers.network.listening_ports import listening_ports
+from node.driver.home_service import HomeService
+from scheduler.model.errors import UnknownService
+from scheduler.model.events import DeployService
+from scheduler.model.job import JobSpec
+from scheduler.model.service import ServiceView, service_key
+from scheduler.model.spec.networking import Publish
+
+
+class ServiceControl:
+    """`ports`: what users may publish at every node, None where containers have no network; `closed`: nobody may.
+    `address_of`: the address that a service has for its life, by its key. `gateways`: where this node answers names."""
+
+    def __init__(
+        self,
+        home: HomeService,
+        ports: Sequence[int] | None,
+        closed: Collection[int],
+        address_of: Callable[[str], str] = lambda key: "",
+        gateways: Sequence[str] = (),
+    ) -> None:
+        self.machine = home.machine
+        self._home = home
+        self._ports = ports
+        self._closed = closed
+        self._gateways = gateways
+        self.address_of = address_of
+        self._waiting: dict[str, ParkingLot] = defaultdict(ParkingLot)
+
+    async def deploy(
+        self,
+        owner: str,
+        name: str,
+        spec: JobSpec,
+        replicas: int | None,
+        at_once: int | None,
+        *,
+        plan: bool = False,
+        operator: bool = False,
+        by: str = "",
+    ) -> ServiceView:
+        """Have a service run this from now on; durable when it returns. With `plan`, say what would happen.
+
+        `by`: the user, for events.
+
+        Raises InvalidSpec, InvalidValue, UnknownImage, NotPossible, NotPermitted with nothing changed.
+        """
+        publish = tuple(replace(each, host_port=each.host_port or each.port) for each in spec.networking.publish)
+        self._check_ports(publish, operator=operator)
+        spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
+        spec = await self._home.resolve_spec(owner, spec, self.spec_of(service_key(owner, name)))
+        order = DeployService(owner, name, spec, replicas, at_once, time.time(), plan, by, operator=operator)
+        return await self._home.deploy(order)
+
+    def restart_of(self, key: str, by: str) -> DeployService:
+        """Return the order to have new instances of what a service runs; UnknownService."""
+        service, spec = self.show(key).service, self.spec_of(key)
+        assert spec is not None
+        return DeployService(service.owner, service.name, spec, None, None, time.time(), by=by, again=True)
+
+    def show(self, key: str) -> ServiceView:
+        return self.machine.service(key, trio.current_time())
+
+    def spec_of(self, key: str) -> JobSpec | None:
+        """Return what a service runs, or was to run last; None if there is none."""
+        try:
+            service = self.show(key).service
+        except UnknownService:
+            return None
+        return service.spec_of(service.version) or service.versions[-1].spec
+
+    def all_of(self, owner: str) -> Sequence[ServiceView]:
+        """Return a user's services ("": everybody's) as this node knows them."""
+        return self.machine.services(owner, trio.current_time())
+
+    async def wait(self, key: str, revision: int, wait_s: float) -> ServiceView:
+        """Return a service once there is something newer to tell than that revision, or after `wait_s`."""
+        with trio.move_on_after(wait_s):
+            while self.show(key).revision == revision:
+                await self._waiting[key].park()
+        return self.show(key)
+
+    def changed(self, key: str) -> None:
+        self._waiting.pop(key, ParkingLot()).unpark_all()
+
+    # --- inside
+
+    def _check_ports(self, publish: Sequence[Publish], *, operator: bool) -> None:
+        """A published port is taken at every node of the cluster, also from other programs that would listen there."""
+        if publish and self._ports is None:
+            expected = (
+                "expected none: tasks here have no network of their own; `fofoca node check` on the host says why"
+            )
+            raise InvalidValue("networking.publish", publish[0].port, expected)
+        # Those of services are the agent's own, on loopback; whose they are is the machine's to judge.
+        busy = listening_ports(self._gateways) - self.machine.published_ports() if publish else frozenset()
+        for each in publish:
+            port, protocol = each.host_port, each.protocol.value
+            if port in self._closed or (protocol, port) in busy:
+                expected = f"expected a port that no node listens on itself, such as {port + 8000}:{each.port}"
+                raise InvalidValue("networking.publish", f"{port}/{protocol}", expected)
+            if self._ports is not None and port not in self._ports and not operator:
+                others = f"others have {self._ports[0]} to {self._ports[-1]}"
+                raise NotPermitted(f"only operators may publish port {port} at every node; {others}")

@@ -1,0 +1,102 @@
+"""Measures this node's capacity and use now and then, and tells the scheduler.
+
+`used` is what the node's own containers use where the capacity is configured (several nodes may share one machine),
+and the whole host's use where the node is the host.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from math import inf
+
+import trio
+
+from node.base import logs
+from node.base.aligned_sleep import rest
+from node.base.host.inventory import Inventory, Pressure, UsageSampler, read_pressure, swap_bytes
+from node.containers.runtime.protocol import Usage
+from scheduler.model.events import Event, ResourcesMeasured, TaskUse
+from scheduler.model.resources import Resources
+
+INTERVAL_S = 2.0
+HANGS_S = 10.0
+"""How long a disk may hang before the node takes no new work."""
+
+log = logs.get("measuring")
+
+
+class UsageMeter:
+    """Samples this node; `containers`: what each running one uses; `trouble`: why nothing new can be taken;
+    `demand`: what each container wanted, now and then; `changing`: labels that may change while the agent runs."""
+
+    def __init__(
+        self,
+        inventory: Inventory,
+        labels: Mapping[str, str],
+        host: UsageSampler | None,
+        containers: Callable[[], Mapping[str, Usage]],
+        trouble: Callable[[], str] = lambda: "",
+        demand: Callable[[], tuple[TaskUse, ...] | None] = lambda: None,
+        changing: Callable[[], Mapping[str, str]] = dict,
+    ) -> None:
+        self._inventory = inventory
+        self._labels = {**dict(inventory.labels), **labels}
+        self._changing = changing
+        self._host = host
+        self._containers = containers
+        self._look = trouble
+        self._trouble = trouble()
+        self._looks_since_s = inf
+        self._demand = demand
+        self._cpu_ns: dict[str, int] = {}
+        self._sampled_s = trio.current_time()
+
+    def set_inventory(self, inventory: Inventory) -> None:
+        """Report this capacity from the next sample on."""
+        self._inventory = inventory
+
+    async def run(self, post: Callable[[Event], None]) -> None:
+        """Post a Measured at once and then every INTERVAL_S, until cancelled; what can't be measured is left out."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._look_for_trouble)
+            while True:
+                try:
+                    post(self.sample())
+                except OSError as error:
+                    log.warning("this node's use can't be measured", why=str(error))
+                await rest(INTERVAL_S)
+
+    async def _look_for_trouble(self) -> None:
+        """In a thread: a disk may hang, and the agent has to go on."""
+        while True:
+            self._looks_since_s = trio.current_time()
+            self._trouble = await trio.to_thread.run_sync(self._look, abandon_on_cancel=True)
+            self._looks_since_s = inf
+            await rest(INTERVAL_S)
+
+    def sample(self) -> ResourcesMeasured:
+        """Measure once; CPU is the mean since the sample before."""
+        return ResourcesMeasured(
+            capacity=self._inventory.capacity,
+            allocatable=self._inventory.allocatable,
+            used=self._host.sample() if self._host else self._sample_containers(),
+            labels=tuple(sorted({**self._labels, **self._changing()}.items())),
+            trouble="its disk hangs" if trio.current_time() - self._looks_since_s > HANGS_S else self._trouble,
+            unix_s=time.time(),
+            swap_bytes=swap_bytes() if self._host else 0,
+            pressure=_percent(read_pressure()),
+            tasks=self._demand(),
+        )
+
+    def _sample_containers(self) -> Resources:
+        usage = self._containers()
+        elapsed_s = max(trio.current_time() - self._sampled_s, 0.001)
+        burnt_ns = sum(max(0, now.cpu_ns - self._cpu_ns.get(name, 0)) for name, now in usage.items())
+        self._cpu_ns = {name: now.cpu_ns for name, now in usage.items()}
+        self._sampled_s += elapsed_s
+        return Resources(round(burnt_ns / elapsed_s / 1e6), sum(now.memory_bytes for now in usage.values()))
+
+
+def _percent(pressure: Pressure | None) -> tuple[int, ...]:
+    return (round(pressure.cpu), round(pressure.memory), round(pressure.io)) if pressure is not None else ()

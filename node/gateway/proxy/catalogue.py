@@ -1,0 +1,294 @@
+"""The applications a platform offers: a TOML file maps `tomcat8;jdk=8` to images, a command, a port and defaults.
+
+    [app.tomcat8]
+    about = "Apache Tomcat 8.5"
+    options = { jdk = ["8", "11"] }             # what may be said after `;`; the first value is the default
+    image = "tomcat8;jdk-{jdk};debian"          # a stack: application on runtime on base
+    command = ["/opt/tomcat/bin/catalina.sh", "run"]
+    port = 8080
+    env = { JAVA_HOME = "/opt/jdk-{jdk}" }
+    memory = "256M"
+    cpu = "500m"
+    idle = "5m"
+    ready_timeout = "30s"
+
+`{option}` stands for an option's value in image, command, env, port, cron and cron_every; an option that may be any
+number says so with `["8080", "*"]`. Owns the file's form and the little language; nothing here knows requests.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+
+from node.base import logs
+from node.base.aligned_sleep import rest
+from node.base.errors import InvalidConfig, InvalidValue, NotFound, shorten
+from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
+from node.base.notation.toml_files import read_toml
+from scheduler.text_encoding import BadText, field_fault
+
+APPLICATIONS_MAX = 1000
+BYTES_MAX = 16 << 20
+APPLICATION_LENGTH_MAX = 256
+ANY_NUMBER = "*"
+CRON_S_MIN = 60.0
+PORT_MAX = 65_535
+
+_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}", re.ASCII)
+_VALUE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+-]{0,62}", re.ASCII)
+_PATH = re.compile(r"/[!-~]{0,200}", re.ASCII)
+_FIELD = re.compile(r"\{([a-z0-9_-]+)\}")
+
+Texts = Annotated[dict[str, str], msgspec.Meta(max_length=100)]
+
+
+LOOK_S = 2.0
+log = logs.get("door")
+
+
+class App(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One application as the file has it."""
+
+    image: str
+    port: int | str
+    command: Annotated[list[str], msgspec.Meta(max_length=100)] = []
+    about: str = ""
+    options: dict[str, list[str]] = {}
+    env: Texts = {}
+    memory: str = "128M"
+    cpu: str = "250m"
+    cpu_limit: str = ""
+    idle: str = "5m"
+    frozen: str = "15m"
+    ready_timeout: str = "30s"
+    ready_path: str = ""
+    health_path: str = ""
+    health_interval: str = "10s"
+    answer_timeout: str = ""
+    min_instances: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 0
+    tmp: str = ""
+    cron: Annotated[list[str], msgspec.Meta(max_length=100)] = []
+    cron_every: str = "15m"
+    home: str = "/home/{user}"
+    pids: Annotated[int, msgspec.Meta(ge=8, le=1 << 22)] = 256
+
+
+class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    app: dict[str, dict[str, Any]] = {}
+
+
+class Chosen(NamedTuple):
+    """An application with its options filled in."""
+
+    name: str
+    app: App
+    options: Mapping[str, str]
+
+    def fill(self, text: str, **more: str) -> str:
+        return _FIELD.sub(lambda match: {**self.options, **more}.get(match[1], match[0]), text)
+
+    @property
+    def port(self) -> int:
+        return int(self.fill(str(self.app.port)))
+
+    @property
+    def cron_s(self) -> float:
+        """How often `cron` is run; 0: never."""
+        seconds = parse_duration(self.fill(self.app.cron_every), "cron_every") if self.app.cron else 0.0
+        return max(seconds, CRON_S_MIN) if seconds else 0.0
+
+
+DEMO = App(
+    image="busybox",
+    port="{port}",
+    command=["/bin/sh", "-c", "mkdir -p /tmp/www && cat >/tmp/www/index.html <<EOF && "
+             "exec busybox httpd -f -p {port} -h /tmp/www\n"
+             "hello from $(hostname)\nhost $FOFOCA_SITE_HOST\nsite $FOFOCA_SITE\n"
+             "instance ${FOFOCA_SITE##*:}\nnode $FOFOCA_NODE\n"
+             "job $FOFOCA_JOB_ID, attempt $FOFOCA_ATTEMPT\nEOF\n"],
+    about="A tiny web server on busybox, to try the door with",
+    options={"port": ["8080", ANY_NUMBER]},
+    memory="16M",
+    cpu="50m",
+    pids=16,  # a site whose definition changes is replaced: nodes of two releases must agree on this one
+)  # fmt: skip
+
+
+class Catalogue:
+    """All applications by name. The built-in `demo` is there unless the file has one of that name.
+
+    `revision` counts the files that were read.
+    """
+
+    def __init__(self, apps: Mapping[str, App] | None = None) -> None:
+        self.revision = 0
+        self.take(apps or {})
+
+    def take(self, apps: Mapping[str, App]) -> None:
+        """Have these applications from now on."""
+        self._apps = {"demo": DEMO, **apps}
+        self.revision += 1
+
+    def answer_timeout_s(self, application: str, default_s: float) -> float:
+        """Return how long an application, with its options, may take for an answer."""
+        app = self._apps.get(application.partition(";")[0])
+        return parse_duration(app.answer_timeout) if app is not None and app.answer_timeout else default_s
+
+    def names(self) -> list[str]:
+        return sorted(self._apps)
+
+    def get(self, name: str) -> App:
+        """Return an application as its file has it; NotFound."""
+        app = self._apps.get(name)
+        if app is None:
+            raise NotFound(
+                f"no application {shorten(name)}; the catalogue of this node has: {', '.join(self.names())}. Operators "
+                "describe applications in the file that door.catalogue names (docs/door.md, `fofoca app check FILE`); "
+                "to try the door, ask for demo;port=8080"
+            )
+        return app
+
+    def choose(self, text: str, field: str = "application") -> Chosen:
+        """Read `NAME;OPTION=VALUE;...`; NotFound, InvalidValue."""
+        if len(text) > APPLICATION_LENGTH_MAX:
+            raise InvalidValue(field, text, f"expected at most {APPLICATION_LENGTH_MAX} characters")
+        name, *pairs = (part.strip() for part in text.split(";"))
+        app = self.get(name)
+        options = {option: values[0] for option, values in app.options.items()}
+        for pair in filter(None, pairs):
+            option, equals, value = pair.partition("=")
+            if not equals or option not in app.options:
+                known = ", ".join(app.options) or "none"
+                raise InvalidValue(field, pair, f"expected OPTION=VALUE; {name} has the options: {known}")
+            if not _allowed(value, app.options[option]):
+                raise InvalidValue(field, pair, f"expected {option} to be {_choice(app.options[option])}")
+            options[option] = value
+        chosen = Chosen(name, app, options)
+        if not 1 <= chosen.port <= PORT_MAX:
+            raise InvalidValue(field, text, f"expected a port from 1 to {PORT_MAX}")
+        return chosen
+
+
+def _choice(values: list[str]) -> str:
+    return " or ".join("any whole number" if value == ANY_NUMBER else value for value in values)
+
+
+def _allowed(value: str, values: list[str]) -> bool:
+    return (value in values and value != ANY_NUMBER) or (
+        ANY_NUMBER in values and value.isascii() and value.isdigit() and len(value) <= 10
+    )
+
+
+def read_catalogue(path: str | Path | None) -> Catalogue:
+    """Read and check a catalogue (None: only the built-in applications); InvalidConfig names what is wrong."""
+    return Catalogue(None if path is None else read_apps(path))
+
+
+def read_apps(path: str | Path) -> dict[str, App]:
+    """Read and check a catalogue's file; InvalidConfig names what is wrong."""
+    try:
+        tables = msgspec.convert(read_toml(path, BYTES_MAX), _File).app
+    except OSError as error:
+        raise InvalidConfig("door.catalogue", str(path), f"cannot be read: {error.strerror}") from None
+    except BadText as error:
+        raise InvalidConfig("door.catalogue", str(path), str(error)) from None
+    except msgspec.ValidationError as error:
+        raise InvalidConfig("door.catalogue", str(path), ": ".join(field_fault(error))) from None
+    if len(tables) > APPLICATIONS_MAX:
+        raise InvalidConfig("door.catalogue", str(path), f"has {len(tables)} applications; at most {APPLICATIONS_MAX}")
+    apps = {name: _app(name, table) for name, table in tables.items()}
+    for name, app in apps.items():
+        for field, value, expected in problems(name, app):
+            raise InvalidConfig(f"door.catalogue: app.{name}.{field}", value, expected)
+    return apps
+
+
+def _app(name: str, table: Mapping[str, Any]) -> App:
+    """Return an application of the file; InvalidConfig names the field whose kind is wrong."""
+    try:
+        return msgspec.convert(table, App)
+    except msgspec.ValidationError as error:
+        field, expected = field_fault(error)
+        value = table.get(re.split(r"[.\[]", field)[0])
+        raise InvalidConfig(f"door.catalogue: app.{name}.{field}", value, expected) from None
+
+
+def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
+    """Return what is wrong with an application: (field, value, what would be right)."""
+    wrong: list[tuple[str, Any, str]] = []
+    if _NAME.fullmatch(name) is None:
+        wrong.append(("name", name, "use small letters, digits, '.', '_' and '-'"))
+    for option, values in app.options.items():
+        if _NAME.fullmatch(option) is None or not values or values[0] == ANY_NUMBER:
+            wrong.append((f"options.{option}", values, "a name, and its values, the default first"))
+        wrong += [(f"options.{option}", value, "letters, digits and . _ + -") for value in values
+                  if value != ANY_NUMBER and _VALUE.fullmatch(value) is None]  # fmt: skip
+    for field, text in (("image", app.image), *(("command", word) for word in app.command),
+                        *(("cron", word) for word in app.cron), ("cron_every", app.cron_every),
+                        *((f"env.{key}", value) for key, value in app.env.items())):  # fmt: skip
+        wrong += [(field, text, f"{{{each}}} is no option") for each in _FIELD.findall(text) if each not in app.options]
+    for field, parse in (("memory", parse_size), ("cpu", parse_cpu), ("idle", parse_duration),
+                         ("frozen", parse_duration), ("ready_timeout", parse_duration),
+                         ("health_interval", parse_duration), ("answer_timeout", parse_duration),
+                         ("tmp", parse_size)):  # fmt: skip
+        try:
+            if (text := getattr(app, field)) or field not in ("answer_timeout", "tmp"):
+                parse(text, field)
+        except InvalidValue as error:
+            wrong.append((field, error.value, error.expected))
+    wrong += [(field, path, "a path such as /health, without blanks")
+              for field, path in (("ready_path", app.ready_path), ("health_path", app.health_path))
+              if path and _PATH.fullmatch(path) is None]  # fmt: skip
+    wrong += _wrong_cron(_by_default(app, app.cron_every))
+    port = _by_default(app, str(app.port))
+    if not port.isdigit() or not 1 <= int(port) <= PORT_MAX:
+        wrong.append(("port", app.port, "a port from 1 to 65535, or {option}"))
+    return wrong
+
+
+def _by_default(app: App, text: str) -> str:
+    """Fill in the first values of options."""
+    return _FIELD.sub(lambda match: app.options.get(match[1], ["?"])[0], text)
+
+
+def _wrong_cron(every: str) -> list[tuple[str, Any, str]]:
+    try:
+        seconds = parse_duration(every, "cron_every")
+    except InvalidValue as error:
+        return [("cron_every", error.value, error.expected)]
+    return (
+        [("cron_every", every, f"expected {CRON_S_MIN:g}s or more, or 0 for never")] if 0 < seconds < CRON_S_MIN else []
+    )
+
+
+async def follow(catalogue: Catalogue, path: str | None) -> None:
+    """Read the file again whenever it changes, until cancelled. While it can't be read, the node keeps what it has."""
+    if path is None:
+        return
+    before = _state(path)
+    while True:
+        await rest(LOOK_S)
+        now = _state(path)
+        if now == before:
+            continue
+        before = now
+        try:
+            catalogue.take(read_apps(path))
+        except InvalidConfig as error:
+            log.error("the catalogue stays as it was", why=str(error))
+        else:
+            log.info("the catalogue was read again", applications=len(catalogue.names()))
+
+
+def _state(path: str) -> tuple[int, int, int] | None:
+    """What changes with the file, whether it is written anew or replaced."""
+    try:
+        stat = Path(path).stat()
+    except OSError:
+        return None
+    return stat.st_ino, stat.st_mtime_ns, stat.st_size

@@ -1,0 +1,201 @@
+"""Serves one client's connection: requests one after the other, each answered in its turn.
+
+Owns when a connection lasts. After anything that could leave client and door of different minds about where the next
+request begins, it ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+
+import trio
+
+from node.base.errors import NodeError
+from node.gateway.proxy.errors import BackendFailed, ClientGone, Refused, from_error
+from node.gateway.proxy.exchange import body_too_large
+from node.gateway.proxy.forwarding import Forwarding, ForwardRequest
+from node.gateway.proxy.framing import Body, body_of
+from node.gateway.proxy.head import CHUNKED, Request, read_request
+from node.gateway.proxy.headers import Sender
+from node.gateway.proxy.metrics import GONE_STATUS, AccessLogEntry, write
+from node.gateway.proxy.responses import DoorResponse, certificate_for, of_address, of_certificate, of_refusal
+from node.gateway.proxy.site_waker import AwakeSite
+from node.gateway.proxy.state import DoorState
+from node.gateway.proxy.stream import DoorStream
+from scheduler.model.errors import SchedulerError
+from scheduler.model.site import SiteView
+
+MODE = "x-fofoca-door"
+MODES = ("answer", "forward")
+RELAYED = ("x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "forwarded", "x-real-ip")
+
+
+class Connection:
+    """A client's connection. `idle` is held while nothing is asked; `stopping` tells whether the door ends."""
+
+    def __init__(
+        self,
+        state: DoorState,
+        stream: DoorStream,
+        address: str,
+        idle: Callable[[], AbstractContextManager[object]],
+        stopping: Callable[[], bool],
+    ) -> None:
+        self._state = state
+        self._stream = stream
+        self._address = address
+        self._listed = state.front_ends.has(address)
+        self._idle = idle
+        self._stopping = stopping
+
+    async def run(self) -> None:
+        try:
+            while await self._next():
+                pass
+            await self._stream.linger()
+        except ClientGone:
+            return
+
+    async def _next(self) -> bool:
+        """Serve one request; False if the connection ends after it."""
+        begun = False
+        with self._idle():
+            begun = await self._stream.begun()
+        if not begun:
+            raise ClientGone
+        entry = AccessLogEntry(self._address, began_s=trio.current_time())
+        received, sent = self._stream.received_bytes - len(self._stream.buffer), self._stream.sent_bytes
+        try:
+            return await self._serve_one(entry)
+        except ClientGone:
+            entry.status = entry.status or GONE_STATUS
+            raise
+        finally:
+            entry.received_bytes = self._stream.received_bytes - len(self._stream.buffer) - received
+            entry.sent_bytes = self._stream.sent_bytes - sent
+            self._state.metrics.add(entry)
+            if self._state.config.access_log:
+                write(entry, trio.current_time())
+
+    async def _serve_one(self, entry: AccessLogEntry) -> bool:
+        try:
+            head = await self._head()
+            request = read_request(head, self._state.config.fields_max)
+        except Refused as refusal:
+            return await self._refuse(refusal, None, False, entry)
+        entry.method, entry.host, entry.target = request.method, request.host, request.target
+        body = body_of(request.length)
+        try:
+            return await self._handle(request, body, entry)
+        except Refused as refusal:
+            return await self._refuse(refusal, request, body.done, entry)
+        except (NodeError, SchedulerError) as error:
+            return await self._refuse(from_error(error), request, body.done, entry)
+
+    async def _head(self) -> bytes:
+        config = self._state.config
+        try:
+            with trio.fail_after(config.head_timeout_s):
+                head = await self._stream.head(config.head_bytes_max)
+        except trio.TooSlowError:
+            raise Refused(408, "slow", "the request's head did not come in time (door.head_timeout_s)") from None
+        if head is None:
+            raise ClientGone
+        return head
+
+    async def _handle(self, request: Request, body: Body, entry: AccessLogEntry) -> bool:
+        config = self._state.config
+        if request.length > config.body_bytes_max:
+            raise body_too_large(config)
+        sender = self._state.front_ends.sender(self._address, self._listed, request.fields)
+        if sender.front_end and (domain := certificate_for(request)) is not None:
+            sites = await self._state.activator.answering(domain)
+            return await self._answer(of_certificate(domain, bool(sites)), request, body.done, entry)
+        answers = self._answers(request, sender)
+        first = await self._first_chunks(request, body)
+        awake = await self._state.activator.site(request, sender, self._while_there)
+        entry.site, entry.cold_ms = awake.view.key, awake.cold_ms
+        if answers:
+            return await self._answer_front_end(request, body, awake, entry)
+        forward_request = ForwardRequest(request, sender, body, first)
+        forwarding = Forwarding(self._state, self._stream, forward_request, entry, lambda: not self._stopping())
+        return await forwarding.run(awake)
+
+    def _answers(self, request: Request, sender: Sender) -> bool:
+        """Whether the sender wants the site's address. The public never gets it, as it could not reach it."""
+        if not sender.front_end:
+            return False
+        mode = request.fields.get(MODE, self._state.config.mode).lower()
+        if mode not in MODES:
+            raise Refused(400, "invalid-value", f"X-Fofoca-Door: {mode} is not valid; expected answer or forward")
+        return mode == "answer"
+
+    async def _first_chunks(self, request: Request, body: Body) -> bytes:
+        """Return the first content of a chunked body: nobody behind hears of one that begins with nonsense."""
+        if request.length != CHUNKED or request.expects_continue:
+            return b""
+        try:
+            first = await self._stream.piece(body, self._state.config.stall_timeout_s)
+        except trio.TooSlowError:
+            raise Refused(408, "slow", "the request's body made no progress (door.stall_timeout_s)") from None
+        except BackendFailed:
+            raise ClientGone from None
+        if len(first) > self._state.config.body_bytes_max:
+            raise body_too_large(self._state.config)
+        return first
+
+    async def _while_there(self, work: Callable[[], Awaitable[SiteView]]) -> SiteView:
+        """Await something for the client, as long as it is there; Gone."""
+        views: list[SiteView] = []
+        failed: list[Exception] = []
+        async with trio.open_nursery() as nursery:
+
+            async def watch() -> None:
+                await self._stream.until_end()
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(watch)
+            self._state.metrics.waiting += 1
+            try:
+                views.append(await work())
+            except (Refused, NodeError, SchedulerError) as error:
+                failed.append(error)
+            finally:
+                self._state.metrics.waiting -= 1
+            nursery.cancel_scope.cancel()
+        if failed:
+            raise failed[0]
+        if not views:
+            raise ClientGone
+        return views[0]
+
+    async def _answer_front_end(self, request: Request, body: Body, awake: AwakeSite, entry: AccessLogEntry) -> bool:
+        """Tell a front end where the site is; that counts as a use of it."""
+        view = awake.view
+        self._state.sites.uses.answered(view)
+        self._state.metrics.answered += 1
+        return await self._answer(of_address(view, awake.cold_ms), request, body.done, entry)
+
+    async def _refuse(self, refusal: Refused, request: Request | None, lasts: bool, entry: AccessLogEntry) -> bool:
+        entry.refused, entry.why = refusal.kind, refusal.detail
+        answer = of_refusal(refusal, request, explained=self._is_operator(request))
+        return await self._answer(answer, request, lasts, entry)
+
+    def _is_operator(self, request: Request | None) -> bool:
+        """Whether a front end asks for itself, and not for a visitor. A token that is no good is told just that."""
+        if request is None or any(request.fields.get(name) for name in RELAYED):
+            return False
+        try:
+            return self._state.front_ends.sender(self._address, self._listed, request.fields).front_end
+        except NodeError:
+            return True
+
+    async def _answer(self, answer: DoorResponse, request: Request | None, lasts: bool, entry: AccessLogEntry) -> bool:
+        keep = lasts and request is not None and request.keeps_alive and not self._stopping()
+        entry.status = answer.status
+        try:
+            await self._stream.send(answer.encode(request, keep), self._state.config.stall_timeout_s)
+        except trio.BrokenResourceError:
+            raise ClientGone from None
+        return keep

@@ -1,0 +1,54 @@
+"""Connections to containers, kept for a moment after use.
+
+A kept connection belongs to one run of one site: an address that another container got meanwhile is never reached over
+it.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import trio
+
+from node.base.aligned_sleep import rest
+from node.base.http.connections import connected
+from node.base.http.streams import KeptStreams
+from node.gateway.proxy.stream import DoorStream
+from scheduler.model.site import SiteView
+
+IDLE_S = 15.0
+IDLE_PER_ADDRESS_MAX = 32
+IDLE_MAX = 512
+SWEEP_S = 5.0
+
+
+class BackendAddress(NamedTuple):
+    """Where one run of a site's container listens."""
+
+    key: str
+    job: int
+    host: str
+    port: int
+
+
+class BackendPool(KeptStreams[BackendAddress, DoorStream]):
+    def __init__(self) -> None:
+        super().__init__(IDLE_PER_ADDRESS_MAX, IDLE_MAX)
+
+    async def sweep(self) -> None:
+        while True:
+            await rest(SWEEP_S)
+            self.close(before_s=trio.current_time() - IDLE_S)
+
+
+def address_of(view: SiteView) -> BackendAddress:
+    return BackendAddress(view.key, view.job, view.address, view.port)
+
+
+async def connect(address: BackendAddress, timeout_s: float) -> DoorStream:
+    """Make a connection; OSError tells why there is none."""
+    try:
+        with trio.fail_after(timeout_s):
+            return DoorStream(await connected(address.host, address.port))
+    except trio.TooSlowError:
+        raise TimeoutError(f"no connection within {timeout_s:g} s") from None

@@ -1,0 +1,216 @@
+"""Forwards a request to its awake site, over a kept or a new connection, and retries where that is safe.
+
+Nothing is ever sent twice that could act twice: a request is repeated once, if its method may be repeated, it has no
+body, no byte of an answer came, and either a kept connection swallowed it or its container was replaced meanwhile. So
+one that ends an application, or one of its workers, does not end them one after the other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+import trio
+
+from node.base.errors import NodeError
+from node.gateway.proxy.connection_pool import address_of, connect
+from node.gateway.proxy.errors import BackendFailed, Refused
+from node.gateway.proxy.exchange import Exchange
+from node.gateway.proxy.framing import Body
+from node.gateway.proxy.head import Request
+from node.gateway.proxy.headers import Sender, request_head
+from node.gateway.proxy.metrics import AccessLogEntry
+from node.gateway.proxy.responses import host_and_port, marks
+from node.gateway.proxy.site_waker import STARTING_RETRY_S, Ask, AwakeSite, not_awake
+from node.gateway.proxy.state import DoorState
+from node.gateway.proxy.stream import DoorStream
+from scheduler.model.errors import SchedulerError
+from scheduler.model.site import SitePhase, SiteView
+
+CONNECT_PAUSE_S = 0.05
+CONNECT_TRY_S = 1.0
+"""How often to check whether the site has moved while its host does not answer."""
+
+
+class ForwardRequest(msgspec.Struct, frozen=True):
+    """A request with the part of its body read so far, and its sender."""
+
+    request: Request
+    sender: Sender
+    body: Body
+    first: bytes
+
+
+class Forwarding:
+    """One request on its way. `may_keep`: whether the client's connection may last."""
+
+    def __init__(
+        self,
+        state: DoorState,
+        client: DoorStream,
+        forward_request: ForwardRequest,
+        entry: AccessLogEntry,
+        may_keep: Callable[[], bool],
+    ) -> None:
+        self._state = state
+        self._client = client
+        self._forward_request = forward_request
+        self._entry = entry
+        self._may_keep = may_keep
+        self._elsewhere: SiteView | None = None
+        self._counted: SiteView | None = None
+
+    async def run(self, awake: AwakeSite) -> bool:
+        """Carry it, and return whether the client's connection lasts; Refused, Gone."""
+        with self._state.request_limits.slot(awake.view.key):
+            try:
+                self._count_for(awake.view)
+                return await self._tries(awake)
+            finally:
+                self._count_for(None)
+
+    def _count_for(self, view: SiteView | None) -> None:
+        """Count the request for the container that it goes to, which is not ended meanwhile."""
+        before, self._counted = self._counted, view
+        if view is not None and view is not before:
+            self._state.sites.uses.began(view)
+        if before is not None and view is not before:
+            self._state.sites.uses.ended(before)
+
+    async def _tries(self, awake: AwakeSite) -> bool:
+        view = awake.view
+        for again in (False, True):
+            backend, view = await self._reach(self._elsewhere or view, awake.ask, fresh=again)
+            was_kept = backend.sent_bytes > 0
+            self._count_for(view)
+            exchange = self._exchange(backend, view, awake.cold_ms)
+            try:
+                await exchange.run()
+            except BackendFailed as error:
+                harmless = exchange.nothing_came and exchange.repeatable
+                if not again and harmless and await self._is_innocent(view, was_kept=was_kept):
+                    self._state.metrics.retried += 1
+                    continue
+                if not exchange.status:
+                    raise Refused(502, "backend", f"the application at {host_and_port(view)} failed: {error}") from None
+                return self._cut()
+            except Refused:
+                if not exchange.status:
+                    raise
+                return self._cut()
+            finally:
+                self._entry.status = exchange.status
+                if exchange.backend_lasts:
+                    self._state.backends.keep(address_of(view), backend)
+                elif not exchange.tunnel:
+                    backend.close()
+            if exchange.tunnel:
+                await self._tunnel(backend)
+            return exchange.client_lasts
+        raise AssertionError("the last try neither succeeded nor failed")
+
+    def _exchange(self, backend: DoorStream, view: SiteView, cold_ms: float | None) -> Exchange:
+        forward_request, config = self._forward_request, self._state.config
+        answer_timeout_s = self._state.activator.catalogue.answer_timeout_s(view.application, config.answer_timeout_s)
+        return Exchange(
+            config=config,
+            answer_timeout_s=answer_timeout_s,
+            client=self._client,
+            backend=backend,
+            request=forward_request.request,
+            body=forward_request.body,
+            first=forward_request.first,
+            head=request_head(forward_request.request, forward_request.sender),
+            marks=marks(cold_ms),
+            may_keep=self._may_keep,
+            moved=lambda: self._moved(view),
+        )
+
+    async def _is_innocent(self, view: SiteView, *, was_kept: bool) -> bool:
+        """Whether a request that got no answer is not what ended the application: that one takes connections still, and
+        closed one that idled; or its container was replaced, and not just started again."""
+        if self._elsewhere is not None:
+            return True
+        await trio.sleep(CONNECT_PAUSE_S)
+        try:
+            (await connect(address_of(view), CONNECT_TRY_S)).close()
+        except OSError:
+            now = self._elsewhere = await self._next_place(view)
+            return now is not None and now.job != view.job
+        return was_kept
+
+    def _cut(self) -> bool:
+        """End a client's answer that can't be whole any more, so that it is seen not to be."""
+        self._state.metrics.cut_short += 1
+        self._client.cut()
+        return False
+
+    async def _tunnel(self, backend: DoorStream) -> None:
+        config = self._state.config
+        self._state.metrics.tunnels += 1
+        try:
+            await tunnel(self._client, backend, config.tunnel_idle_s, config.stall_timeout_s)
+        finally:
+            self._state.metrics.tunnels -= 1
+            backend.close()
+
+    async def _moved(self, view: SiteView) -> bool:
+        """Whether the site has another container meanwhile. Thaws one that was frozen just when this request came."""
+        now = await self._next_place(view)
+        self._elsewhere = now or self._elsewhere
+        return now is not None
+
+    async def _next_place(self, view: SiteView) -> SiteView | None:
+        try:
+            now = await self._state.sites.wake(view.key, 0.0)
+        except (NodeError, SchedulerError):
+            return None  # the exchange goes on all the same, and tells if it fails
+        return now if now.phase is SitePhase.AWAKE and address_of(now) != address_of(view) else None
+
+    async def _reach(self, view: SiteView, ask: Ask, *, fresh: bool) -> tuple[DoorStream, SiteView]:
+        """Return a connection to the site, and the site as it is by then, waiting as for one that starts; Refused."""
+        config = self._state.config
+        began_s = trio.current_time()
+        until_s, held_until_s = began_s + config.connect_timeout_s, began_s + config.hold_s
+        while True:
+            backend = None if fresh else self._state.backends.take(address_of(view))
+            if backend is not None:
+                return backend, view
+            before = address_of(view)
+            try:
+                left_s = max(CONNECT_PAUSE_S, until_s - trio.current_time())
+                return await connect(before, min(CONNECT_TRY_S, left_s)), view
+            except OSError as error:
+                why = f"{host_and_port(view)} takes no connections: {error.strerror or error}"
+            await trio.sleep(CONNECT_PAUSE_S)
+            if trio.current_time() >= until_s:
+                view = await self._state.activator.unready(view, ask, why)
+                until_s = held_until_s
+            if not view.settled or view.phase is SitePhase.AWAKE:
+                view = await self._state.activator.again(view, ask, max(0.0, held_until_s - trio.current_time()))
+            if view.phase is not SitePhase.AWAKE:
+                raise not_awake(view)
+            if address_of(view) != before:
+                until_s = trio.current_time() + config.connect_timeout_s
+            elif trio.current_time() >= held_until_s:
+                raise Refused(503, "unreachable", f"site {view.key} can't be reached: {why}", retry_s=STARTING_RETRY_S)
+
+
+async def tunnel(client: DoorStream, backend: DoorStream, idle_s: float, stall_s: float) -> None:
+    """Carry bytes until both directions ended, one side broke, or neither side sent anything for a while."""
+    with trio.move_on_after(idle_s) as quiet:
+
+        async def carry(source: DoorStream, target: DoorStream) -> None:
+            try:
+                while source.buffer or await source.more():
+                    quiet.deadline = trio.current_time() + idle_s
+                    data = bytes(source.buffer)
+                    source.buffer.clear()
+                    await target.send(data, stall_s)
+                await target.end_sending()
+            except trio.BrokenResourceError:
+                quiet.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(carry, client, backend)
+            nursery.start_soon(carry, backend, client)

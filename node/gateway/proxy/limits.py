@@ -1,0 +1,52 @@
+"""Limits how many requests may wait or be served at once: in all, for each site and for each client."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from node.gateway.proxy.errors import Refused
+from scheduler.core.shares import may_have_more
+
+FULL_RETRY_S = 2.0
+
+
+class ConcurrencyLimits:
+    """A number of places for all, and for each key."""
+
+    def __init__(self, subject: str, setting: str, all_max: int, each_setting: str, each_max: int) -> None:
+        self._subject = subject
+        self._setting, self._all_max = setting, all_max
+        self._each_setting, self._each_max = each_setting, each_max
+        self._taken: Counter[str] = Counter()
+        self._by_owner: Counter[str] = Counter()
+        self.count = 0
+
+    def __contains__(self, key: str) -> bool:
+        return key in self._taken
+
+    @contextmanager
+    def slot(self, key: str, owner: str | None = None) -> Iterator[None]:
+        """Take a place while the context lasts; Refused if all are taken, or the owner has its share already."""
+        if self.count >= self._all_max:
+            raise _full(f"{self._subject}: {self.count} in all", self._setting)
+        if self._taken[key] >= self._each_max:
+            raise _full(f"{self._subject}: {self._taken[key]} for {key}", self._each_setting)
+        if owner is not None and not may_have_more(self._by_owner[owner], self.count, self._all_max):
+            raise _full(f"{self._subject}: {self._by_owner[owner]} for one user, {self.count} in all", self._setting)
+        self._taken[key] += 1
+        self._by_owner[owner or ""] += 1
+        self.count += 1
+        try:
+            yield
+        finally:
+            self.count -= 1
+            for counts, name in ((self._taken, key), (self._by_owner, owner or "")):
+                counts[name] -= 1
+                if not counts[name]:
+                    del counts[name]
+
+
+def _full(limited: str, setting: str) -> Refused:
+    return Refused(503, "busy", f"{limited}, as many as {setting} allows; come again", retry_s=FULL_RETRY_S)

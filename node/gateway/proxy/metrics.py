@@ -1,0 +1,78 @@
+"""Metrics of a door since its start, and its access log."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+import msgspec
+
+from node.base import logs
+
+TEXT_LENGTH_MAX = 200
+GONE_STATUS = 499
+"""Written for requests whose client went away before an answer began, as nginx does."""
+
+log = logs.get("door")
+
+
+class AccessLogEntry(msgspec.Struct):
+    """What is known of one request, filled in as it goes."""
+
+    client: str
+    method: str = ""
+    host: str = ""
+    target: str = ""
+    site: str = ""
+    status: int = 0
+    refused: str = ""
+    why: str = ""
+    cold_ms: float | None = None
+    began_s: float = 0.0
+    received_bytes: int = 0
+    sent_bytes: int = 0
+
+
+@dataclass(slots=True)
+class DoorMetrics:
+    """Counters that only grow, and gauges of what is open now. `refused` has few keys: the kinds of problems."""
+
+    connections: int = 0
+    open_connections: int = 0
+    waiting: int = 0
+    requests: int = 0
+    cold: int = 0
+    answered: int = 0
+    gone: int = 0
+    retried: int = 0
+    cut_short: int = 0
+    tunnels: int = 0
+    refused: Counter[str] = field(default_factory=Counter)
+
+    def as_dict(self) -> dict[str, int]:
+        plain = {name: getattr(self, name) for name in self.__slots__ if name != "refused"}
+        return {**plain, **{f"refused_{kind.replace('-', '_')}": count for kind, count in self.refused.items()}}
+
+    def add(self, entry: AccessLogEntry) -> None:
+        self.requests += 1
+        self.cold += entry.cold_ms is not None
+        self.gone += entry.status == GONE_STATUS
+        if entry.refused:
+            self.refused[entry.refused] += 1
+
+
+def write(entry: AccessLogEntry, now_s: float) -> None:
+    log.info(
+        "request",
+        client=entry.client,
+        method=entry.method,
+        host=entry.host,
+        target=entry.target[:TEXT_LENGTH_MAX],
+        status=entry.status,
+        ms=round((now_s - entry.began_s) * 1000, 1),
+        received=entry.received_bytes,
+        sent=entry.sent_bytes,
+        site=entry.site,
+        **({} if entry.cold_ms is None else {"cold_ms": round(entry.cold_ms)}),
+        **({"refused": entry.refused, "why": entry.why[:TEXT_LENGTH_MAX]} if entry.refused else {}),
+    )

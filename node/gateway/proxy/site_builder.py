@@ -1,0 +1,164 @@
+"""Translates a wish for a site, by the catalogue, into the container that would answer. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import msgspec
+
+from node.base.errors import InvalidConfig, InvalidValue
+from node.base.host.mounts.volumes import HOMES
+from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
+from node.containers.images.errors import ImageError
+from node.containers.images.reference import check_reference
+from node.gateway.proxy.catalogue import ANY_NUMBER, App, Catalogue, Chosen
+from node.gateway.proxy.site_request import SiteRequest, is_host
+from scheduler.model.errors import InvalidSpec
+from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.resources import Resources
+from scheduler.model.site import PORT_VARIABLE, Site
+from scheduler.model.spec.files import Files, Scratch, Volume
+from scheduler.model.spec.health import Health, HttpCheck
+from scheduler.model.spec.life import Life
+from scheduler.model.spec.networking import Networking
+from scheduler.model.spec.placement import Placement
+from scheduler.model.validate import validate
+
+MIB = 1 << 20
+TMP = "/tmp"  # noqa: S108 (in the container)
+ATTEMPTS_MAX = 1000
+
+
+def build_site(request: SiteRequest, catalogue: Catalogue, *, host: str = "", field: str = "application") -> Site:
+    """Return the site for a wish; NotFound and InvalidValue for an application the catalogue does not have.
+
+    `host` is the name that a request asked for, "" for none; `field` what the application is called where the wish came
+    from.
+    """
+    chosen = catalogue.choose(request.application, field)
+    app = chosen.app
+    declared = tuple(dict.fromkeys((*request.domains, *([request.realhost] if request.realhost else []))))
+    min_instances = _min_instances(request, chosen)
+    idle_s = parse_duration(app.idle) if request.idle_minutes is None else request.idle_minutes * 60
+    return Site(
+        key=request.backend,
+        owner=request.user,
+        spec=_spec(request, chosen),
+        port=chosen.port,
+        hosts=tuple(dict.fromkeys((*declared, *([host] if is_host(host) else [])))),
+        declared=declared,
+        realhost=request.realhost,
+        application=request.application,
+        idle_s=idle_s,
+        frozen_s=parse_duration(app.frozen) if request.frozen_minutes is None else request.frozen_minutes * 60,
+        weight=request.weight,
+        always_on=request.always_on or request.number <= min_instances,
+        ready_s=parse_duration(app.ready_timeout),
+        ready_path=app.ready_path,
+        cron=tuple(chosen.fill(word) for word in app.cron) if chosen.cron_s else (),
+        cron_s=chosen.cron_s,
+    )
+
+
+def find_faults(catalogue: Catalogue) -> list[InvalidConfig]:
+    """Return why containers of its applications could not start for any user."""
+    return [fault for name in catalogue.names() for fault in _faults(name, catalogue.get(name))]
+
+
+def _faults(name: str, app: App) -> Iterator[InvalidConfig]:
+    """Yield all faults, one after another: a wrong field is replaced by its default to find the next one."""
+    defaults = {each.name: each.default for each in msgspec.structs.fields(App) if isinstance(each.default, str)}
+    others = [f"{name};{option}={value}" for option, values in app.options.items() for value in values[1:]]
+    for application in (name, *(each for each in others if not each.endswith(ANY_NUMBER))):
+        while (fault := _fault(name, application, app)) is not None:
+            yield fault
+            field = fault.field.rpartition(".")[2]
+            if field not in defaults:
+                return
+            app = msgspec.structs.replace(app, **{field: defaults.pop(field)})
+
+
+def _fault(name: str, application: str, app: App) -> InvalidConfig | None:
+    """Return why the container of a user with a home could not start."""
+    request = SiteRequest(backend="b:u:check:1", user="check", application=application, home="check/home")
+    try:
+        spec = build_site(request, Catalogue({name: app})).spec
+        check_reference(spec.image)
+        validate(spec)
+    except (InvalidValue, InvalidSpec) as error:
+        field = "home" if error.field == "files.volumes.target" else error.field
+        return InvalidConfig(f"app.{name}.{field}", error.value, error.expected)
+    except ImageError as error:
+        return InvalidConfig(f"app.{name}.image", app.image, str(error))
+    return None
+
+
+def _spec(request: SiteRequest, chosen: Chosen) -> JobSpec:
+    app = chosen.app
+    memory_bytes = parse_size(app.memory) if request.memory_mib is None else request.memory_mib * MIB
+    limit_milli = 0
+    if request.cpu_percent is not None:
+        limit_milli = request.cpu_percent * 10
+    elif app.cpu_limit:
+        limit_milli = parse_cpu(app.cpu_limit, "cpu_limit")
+    request_milli = min(parse_cpu(app.cpu), limit_milli or parse_cpu(app.cpu))
+    env = {
+        **({"HOME": _home(request, chosen)} if request.home else {}),
+        **{name: chosen.fill(value) for name, value in app.env.items()},
+        "FOFOCA_SITE": request.backend,
+        PORT_VARIABLE: str(chosen.port),
+    }
+    return JobSpec(
+        name=f"site-{request.user}-{request.number}",
+        argv=tuple(chosen.fill(word) for word in app.command),
+        request=Resources(max(1, request_milli), memory_bytes),
+        limit=Resources(limit_milli, memory_bytes),
+        image=chosen.fill(app.image),
+        env=tuple(sorted(env.items())),
+        kind=JobKind.SERVICE,
+        attempts_max=ATTEMPTS_MAX,
+        pids_max=app.pids,
+        files=_files(request, chosen),
+        networking=Networking(hostname=host_name(request.backend)),
+        life=_life(chosen),
+        placement=_placement(request, chosen),
+    )
+
+
+def _min_instances(request: SiteRequest, chosen: Chosen) -> int:
+    return chosen.app.min_instances if request.min_instances is None else request.min_instances
+
+
+def _placement(request: SiteRequest, chosen: Chosen) -> Placement:
+    """Spread several instances over different nodes where possible. Only keepers of earlier releases go by it; a
+    site whose spec differed from theirs would be replaced."""
+    if max(request.number, _min_instances(request, chosen)) < 2:
+        return Placement()
+    label = f"site={request.user}"
+    return Placement(labels=(label,), prefer_apart=(f"label:{label}",))
+
+
+def host_name(key: str) -> str:
+    """Return the host name of a site's container: its key as one label, `b-u-shimoo-1`."""
+    return re.sub(r"[^a-z0-9]", "-", key)
+
+
+def _life(chosen: Chosen) -> Life:
+    """Return the health check of the site's container, which is restarted when it is unhealthy, as any task."""
+    app = chosen.app
+    if not app.health_path:
+        return Life()
+    check = HttpCheck(port=chosen.port, path=app.health_path, status_max=499)
+    start_s = parse_duration(app.ready_timeout)
+    return Life(health=Health(http=check, interval_s=parse_duration(app.health_interval), start_period_s=start_s))
+
+
+def _files(request: SiteRequest, chosen: Chosen) -> Files:
+    home = (Volume(name=HOMES, target=_home(request, chosen), folder=request.home),) if request.home else ()
+    tmp = Scratch(parse_size(chosen.app.tmp), TMP) if chosen.app.tmp else None
+    return Files(volumes=home, scratch=tmp)
+
+
+def _home(request: SiteRequest, chosen: Chosen) -> str:
+    return chosen.fill(chosen.app.home, user=request.user)

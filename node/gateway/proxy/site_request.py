@@ -1,0 +1,222 @@
+"""Parses what a front end asks for, from a request's headers or the JSON of POST /v1/sites.
+
+Headers, as the hosting platform's front ends send them; each is said once, and means nothing unless its sender is one
+of the door's front ends:
+
+    X-Backend         b:u:USER:INSTANCE      the site's key; names its container
+    X-User            shimoo                 who owns it
+    X-User-Domains    a.br,b.br              hosts that lead to it; that of the request counts too
+    X-Homedir         POOL/SHELF/USER/home   a folder below the volume `homes`, the container's /home/USER
+    X-Application     tomcat8;jdk=8          what runs, from the catalogue, with options
+    X-Instance        1                      which of several containers of one application, as X-Backend says it
+    X-Memory-Limit    256                    MiB
+    X-CPU-Limit       25                     per cent of one core
+    X-Idle-Timeout    5                      minutes without a request until it is frozen (X-Idle-Timout is taken too)
+    X-Realhost        shimoo.com.br          the host name that the application is told
+    X-Weight          1                      its share among instances with the same hosts
+    X-Min-Instances   0                      so many of the instances, from the first, are always on
+
+JSON has more: `frozen_minutes` (from freezing to stopping), `always_on` (this instance, whatever its number).
+
+Owns names, units and bounds. Knows neither applications nor nodes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import force_setattr
+
+from node.base.errors import InvalidValue
+from node.base.security.tokens import USER_NAME
+from scheduler.model.site import WILDCARD
+
+HEADERS = {
+    "x-backend": "backend",
+    "x-user": "user",
+    "x-user-domains": "domains",
+    "x-homedir": "home",
+    "x-application": "application",
+    "x-instance": "instance",
+    "x-memory-limit": "memory_mib",
+    "x-cpu-limit": "cpu_percent",
+    "x-idle-timeout": "idle_minutes",
+    "x-idle-timout": "idle_minutes",
+    "x-realhost": "realhost",
+    "x-weight": "weight",
+    "x-min-instances": "min_instances",
+}
+"""Header (in small letters) to field of the wish; the slide's spelling of the time-out counts too."""
+
+DOMAINS_MAX = 100
+INSTANCE_MAX = 9999
+MEMORY_MIB_MIN, MEMORY_MIB_MAX = 4, 1 << 20
+CPU_PERCENT_MAX = 25_600
+IDLE_MINUTES_MAX = 7 * 24 * 60
+WEIGHT_MAX = 1000
+REQUIRED = ("x-backend", "x-user", "x-application")
+EXPECTED = {
+    "user": "a user's name: 1 to 32 small letters, digits, . _ -",
+    "domains": "names of hosts (letters, digits, - and dots), maybe with *. before, with commas between",
+    "instance": f"from 1 to {INSTANCE_MAX}",
+    "memory_mib": f"MiB, from {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}",
+    "cpu_percent": f"per cent of one core, from 1 to {CPU_PERCENT_MAX}",
+    "idle_minutes": f"minutes, more than 0, at most {IDLE_MINUTES_MAX}",
+    "weight": f"from 1 to {WEIGHT_MAX}",
+    "min_instances": f"from 0 to {INSTANCE_MAX}",
+    "home": "a path below the volume `homes`, such as pool/shimoo/home: relative, 16 parts of letters, digits, . _ + - "
+    "at most, none of them . or ..",
+}
+"""What would be right, after `expected`."""
+
+BUSY_S_MAX = 7 * 86_400.0
+
+_BACKEND = re.compile(r"b:u:([a-z0-9_][a-z0-9._-]{0,31}):([1-9][0-9]{0,3})", re.ASCII)
+_LABEL = r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?"
+_HOST = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*", re.ASCII)
+"""As browsers ask for them, which take `_` as well."""
+_FOLDER = re.compile(r"(?!\.{1,2}(/|$))[A-Za-z0-9_.+-]+(/(?!\.{1,2}(/|$))[A-Za-z0-9_.+-]+){0,15}", re.ASCII)
+
+
+class SiteRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One site as it is asked for; the body of POST /v1/sites. What is left out is the catalogue's to say."""
+
+    backend: str
+    user: str
+    application: str
+    domains: tuple[str, ...] = ()
+    home: str = ""
+    instance: int | None = None
+    memory_mib: int | None = None
+    cpu_percent: int | None = None
+    idle_minutes: float | None = None
+    frozen_minutes: float | None = None
+    realhost: str = ""
+    weight: int = 1
+    always_on: bool = False
+    min_instances: int | None = None
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "domains", tuple(map(_as_asked_for, self.domains)))
+        force_setattr(self, "realhost", _as_asked_for(self.realhost))
+
+    @property
+    def number(self) -> int:
+        return int(self.backend.rpartition(":")[2])
+
+
+class Busy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How long a site counts as used even without requests; the body of POST /v1/sites/KEY/busy."""
+
+    for_s: float
+
+
+def busy_s(busy: Busy) -> float:
+    """Return for how long, in seconds; InvalidValue."""
+    if not 0 < busy.for_s <= BUSY_S_MAX:
+        raise InvalidValue("for_s", busy.for_s, f"expected seconds, more than 0, at most {BUSY_S_MAX:.0f}")
+    return busy.for_s
+
+
+def names_site(headers: Mapping[str, str]) -> bool:
+    """Whether a request asks for a site by headers, and not only by its host."""
+    return "x-backend" in headers or "x-application" in headers
+
+
+def from_headers(headers: Mapping[str, str]) -> SiteRequest:
+    """Read and check a request's headers (names in small letters); InvalidValue names the header that is wrong."""
+    fields: dict[str, object] = {}
+    for header, field in HEADERS.items():
+        if header not in headers:
+            continue
+        value = _read(header, field, headers[header].strip())
+        if fields.setdefault(field, value) != value:
+            raise InvalidValue(_title(header), headers[header], "expected what the other spelling says, or one of both")
+    if missing := [_title(header) for header in REQUIRED if not fields.get(HEADERS[header])]:
+        raise InvalidValue(missing[0], "", "a site is asked for with X-Backend, X-User and X-Application, all three")
+    request = SiteRequest(**fields)  # type: ignore[arg-type]
+    check(request, by_header=True)
+    return request
+
+
+def check(request: SiteRequest, *, by_header: bool = False) -> None:
+    """Raise InvalidValue unless every value is within its bounds; fields are called by their header if they came so."""
+    names = {field: _title(header) for header, field in reversed(HEADERS.items())} if by_header else {}
+
+    def require(good: object, field: str, value: object, expected: str) -> None:
+        if not good:
+            raise InvalidValue(names.get(field, field), str(value), expected)
+
+    backend = _BACKEND.fullmatch(request.backend)
+    require(USER_NAME.fullmatch(request.user), "user", request.user, f"expected {EXPECTED['user']}")
+    require(backend, "backend", request.backend, "expected b:u:USER:INSTANCE, such as b:u:shimoo:1")
+    assert backend is not None
+    require(backend[1] == request.user, "backend", request.backend, f"expected a backend of user {request.user}")
+    good = request.instance in (None, request.number)
+    require(good, "instance", request.instance, f"expected {request.number}, as the backend {request.backend} says")
+    require(len(request.domains) <= DOMAINS_MAX, "domains", len(request.domains), f"expected at most {DOMAINS_MAX}")
+    for domain in request.domains:
+        require(is_host(domain.removeprefix(WILDCARD)), "domains", domain, f"expected {EXPECTED['domains']}")
+    require(
+        not request.realhost or is_host(request.realhost), "realhost", request.realhost, "expected the name of a host"
+    )
+    require(not request.home or _FOLDER.fullmatch(request.home), "home", request.home, f"expected {EXPECTED['home']}")
+    for field, good in _bounded(request):
+        require(good, field, getattr(request, field), f"expected {EXPECTED[field]}")
+    frozen = request.frozen_minutes
+    good = frozen is None or 0 <= frozen <= IDLE_MINUTES_MAX
+    require(good, "frozen_minutes", frozen, f"expected minutes, from 0 to {IDLE_MINUTES_MAX}")
+
+
+def _bounded(request: SiteRequest) -> Iterator[tuple[str, bool]]:
+    """Yield the numbers of a wish that may be said by header too, and whether each is within its bounds."""
+    memory, cpu, idle, least = request.memory_mib, request.cpu_percent, request.idle_minutes, request.min_instances
+    yield "memory_mib", memory is None or MEMORY_MIB_MIN <= memory <= MEMORY_MIB_MAX
+    yield "cpu_percent", cpu is None or 1 <= cpu <= CPU_PERCENT_MAX
+    yield "idle_minutes", idle is None or 0 < idle <= IDLE_MINUTES_MAX
+    yield "weight", 1 <= request.weight <= WEIGHT_MAX
+    yield "min_instances", least is None or 0 <= least <= INSTANCE_MAX
+
+
+def is_host(text: str) -> bool:
+    """Whether a text is the name of a host, in small letters."""
+    return _HOST.fullmatch(text) is not None
+
+
+def _as_asked_for(name: str) -> str:
+    """Return a host's name as browsers write it: `Cafe.com.br` in small letters, others with xn--."""
+    name = name.strip()
+    if not name.isascii():
+        with suppress(UnicodeError):
+            name = name.encode("latin-1").decode()  # the bytes of a header
+        with suppress(UnicodeError):
+            name = name.encode("idna").decode()
+    return name.lower()
+
+
+def host_of(header: str) -> str:
+    """Return the name in a Host header, in small letters and without its port."""
+    name, colon, port = header.strip().lower().rpartition(":")
+    return (name if colon and port.isdigit() else header.strip().lower()).removesuffix(".")
+
+
+def _read(header: str, field: str, text: str) -> object:
+    if field == "domains":
+        return tuple(part for part in text.split(",") if part.strip())
+    if field in ("instance", "memory_mib", "cpu_percent", "weight", "min_instances"):
+        if not text.isascii() or not text.isdigit() or len(text) > 10:
+            raise InvalidValue(_title(header), text, f"expected a whole number: {EXPECTED[field]}")
+        return int(text)
+    if field == "idle_minutes":
+        if re.fullmatch(r"\d{1,6}(\.\d{1,6})?", text, re.ASCII) is None:
+            raise InvalidValue(_title(header), text, f"expected {EXPECTED[field]}")
+        return float(text)
+    return text
+
+
+def _title(header: str) -> str:
+    title = "-".join(word.capitalize() for word in header.split("-"))
+    return title.replace("Cpu", "CPU")

@@ -1,0 +1,218 @@
+"""Finds a request's site by headers or host name, and wakes it. The request waits while the container starts.
+
+Decides how long a request waits, and what is answered if it waits in vain. Uses the sites only through their interface.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from node.base.config.gateway import DoorSection
+from node.base.errors import NodeError, PeerUnreachable, UnknownSite
+from node.gateway.proxy.catalogue import Catalogue
+from node.gateway.proxy.errors import Refused, from_error, malformed
+from node.gateway.proxy.head import Request
+from node.gateway.proxy.headers import Sender
+from node.gateway.proxy.limits import ConcurrencyLimits
+from node.gateway.proxy.load_balancer import WeightedRoundRobin, instance_of
+from node.gateway.proxy.responses import from_browser
+from node.gateway.proxy.site_builder import build_site
+from node.gateway.proxy.site_request import HEADERS, from_headers, host_of, is_host, names_site
+from node.gateway.sites.directory import SiteDirectory
+from scheduler.model.errors import SchedulerError
+from scheduler.model.site import WILDCARD, Site, SitePhase, SiteView
+from scheduler.sites.hosts import FRONT_END, declared
+
+REQUESTS_MAX = 1_000
+STARTING_RETRY_S = 2.0
+HOPELESS_RETRY_S = 30.0
+ASK_AGAIN_S = 0.25
+
+
+Ask = Callable[[float], Awaitable[SiteView]]
+"""Asks for a site, and waits a limited time for it to be awake."""
+
+Hold = Callable[[Callable[[], Awaitable[SiteView]]], Awaitable[SiteView]]
+"""Awaits something that may take long, as long as the client is there."""
+
+
+class AwakeSite(NamedTuple):
+    """A site that is awake; `cold_ms` is what the request waited for that, None where it did not. `ask` asks anew."""
+
+    view: SiteView
+    cold_ms: float | None
+    ask: Ask
+
+
+class Activator:
+    """Finds and wakes sites for requests. `waiting_limits` bounds how many are held."""
+
+    def __init__(self, config: DoorSection, sites: SiteDirectory, catalogue: Catalogue) -> None:
+        self._hold_s, self._browser_hold_s = config.hold_s, min(config.hold_s, config.browser_hold_s)
+        self._sites = sites
+        self.catalogue = catalogue
+        self._load_balancer = WeightedRoundRobin()
+        self._built: OrderedDict[tuple[str, ...], Site] = OrderedDict()
+        self.waiting_limits = ConcurrencyLimits(
+            "requests wait", "door.waiting_max", config.waiting_max, "door.site_waiting_max", config.site_waiting_max
+        )
+
+    async def site(self, request: Request, sender: Sender, hold: Hold) -> AwakeSite:
+        """Return the awake site a request is for; Refused where there is none, or not in time."""
+        try:
+            return await self._site(request, sender, hold)
+        except (NodeError, SchedulerError) as error:
+            raise from_error(error) from None
+
+    async def again(self, view: SiteView, ask: Ask, wait_s: float) -> SiteView:
+        """Ask the keeper anew about a site nobody answers for; Refused."""
+        return await self._or_anew(self._sites.wake(view.key, wait_s), view, ask, wait_s)
+
+    async def unready(self, view: SiteView, ask: Ask, why: str) -> SiteView:
+        """Tell the keeper that nobody answers at an awake site's address; return what it is now. Refused."""
+        return await self._or_anew(self._sites.unready(view.key, view.keeper, why), view, ask, 0.0)
+
+    async def _or_anew(self, answer: Awaitable[SiteView], view: SiteView, ask: Ask, wait_s: float) -> SiteView:
+        """A site that was there a moment ago, and that nobody knows now, went with its keeper: ask as the request did.
+        Where that names only a host, visitors are to come again: it is not gone for good."""
+        try:
+            try:
+                return await answer
+            except (UnknownSite, PeerUnreachable):
+                return await ask(wait_s)
+        except UnknownSite:
+            why = f"site {view.key} is out of reach with its keeper {view.keeper}"
+            raise Refused(503, "node-unreachable", why, retry_s=STARTING_RETRY_S) from None
+        except (NodeError, SchedulerError) as error:
+            raise from_error(error) from None
+
+    async def _site(self, request: Request, sender: Sender, hold: Hold) -> AwakeSite:
+        began_s = trio.current_time()
+        until_s = began_s + (self._browser_hold_s if from_browser(request) else self._hold_s)
+        key, ask = await self._asking(request, sender)
+        phase = self._sites.remembered(key)
+        if phase is SitePhase.AWAKE or key in self.waiting_limits:  # else it sleeps, or is new: one question will do
+            view = await _patiently(ask, 0.0, until_s)
+            if view.phase is SitePhase.AWAKE:
+                slept = phase not in (None, SitePhase.AWAKE)
+                return AwakeSite(view, (trio.current_time() - began_s) * 1000 if slept else None, ask)
+        view = await hold(partial(self._held, key, ask, until_s))
+        if view.phase is not SitePhase.AWAKE:
+            raise not_awake(view)
+        waited_s = trio.current_time() - began_s
+        return AwakeSite(view, waited_s * 1000 if view.awake_for_s < waited_s else None, ask)
+
+    async def _held(self, key: str, ask: Ask, until_s: float) -> SiteView:
+        with self.waiting_limits.slot(key, key.rpartition(":")[0]):
+            while True:
+                asked_s = trio.current_time()
+                view = await _patiently(ask, max(0.0, until_s - asked_s), until_s)
+                now_s = trio.current_time()
+                if view.settled or now_s >= until_s:
+                    return view
+                if now_s - asked_s < ASK_AGAIN_S:
+                    await trio.sleep(min(ASK_AGAIN_S, until_s - now_s))
+
+    async def _asking(self, request: Request, sender: Sender) -> tuple[str, Ask]:
+        """Return the key of a request's site, and how to ask for it: the question takes how long to wait."""
+        host = host_of(request.host)
+        if sender.front_end:
+            fields = _site_fields(request)
+            if names_site(fields):
+                site = self._requested(fields, host)
+                return site.key, lambda wait_s: self._sites.want(site, wait_s)
+            return await self._by_host(host, fields.get("x-instance", ""))
+        return await self._by_host(host, "")
+
+    async def answering(self, host: str) -> tuple[SiteView, ...]:
+        """Return the sites that answer for a host name; PeerUnreachable where a node is away that may keep one."""
+        views: tuple[SiteView, ...] = ()
+        missing: PeerUnreachable | None = None
+        for name, plain in ((host, host), (WILDCARD + host.partition(".")[2], host.partition(".")[2])):
+            if not views and is_host(plain):
+                try:
+                    views = await self._sites.find(name)
+                except PeerUnreachable as error:
+                    missing = error
+        if not views and missing is not None:
+            raise missing
+        return views
+
+    async def _by_host(self, host: str, instance: str) -> tuple[str, Ask]:
+        views = await self.answering(host)
+        if instance:
+            views = tuple(view for view in views if instance_of(view.key) == instance)
+        if not views:
+            raise _unknown(host, instance)
+        chosen = self._load_balancer.choose(host, views)
+
+        async def ask(wait_s: float) -> SiteView:
+            if not wait_s and chosen.phase is SitePhase.AWAKE:
+                return chosen
+            return await self._sites.wake(chosen.key, wait_s)
+
+        return chosen.key, ask
+
+    def _requested(self, fields: dict[str, str], host: str) -> Site:
+        """Return the site that fields ask for; front ends send the same ones over and over."""
+        known = (str(self.catalogue.revision), host, *(part for pair in sorted(fields.items()) for part in pair))
+        site = self._built.get(known)
+        if site is None:
+            built = build_site(from_headers(fields), self.catalogue, host=host, field="X-Application")
+            site = self._built[known] = declared(built, FRONT_END)
+            if len(self._built) > REQUESTS_MAX:
+                self._built.popitem(last=False)
+        return site
+
+
+async def _patiently(ask: Ask, wait_s: float, until_s: float) -> SiteView:
+    """Ask, and ask again while the keeper can't be reached: when it is known to be gone, another one takes over."""
+    while True:
+        try:
+            return await ask(wait_s)
+        except PeerUnreachable:
+            if trio.current_time() + ASK_AGAIN_S >= until_s:
+                raise
+        await trio.sleep(ASK_AGAIN_S)
+
+
+def _site_fields(request: Request) -> dict[str, str]:
+    """Return the fields that name a site; one that is there twice could mean either."""
+    fields: dict[str, str] = {}
+    for key, name, value in request.fields:
+        if key in HEADERS:
+            if key in fields:
+                raise malformed(f"{name} is there twice")
+            fields[key] = value
+    return fields
+
+
+def not_awake(view: SiteView) -> Refused:
+    retry_s = view.retry_s or STARTING_RETRY_S
+    reason = f": {view.reason}" if view.reason else ""
+    if view.phase is SitePhase.BROKEN:
+        detail = f"site {view.key} does not come up{reason}; the next try is in {math.ceil(retry_s)} s"
+        return Refused(503, "broken", detail, retry_s=retry_s)
+    if view.failing:
+        return Refused(
+            503, "failing", f"site {view.key} does not come up so far{reason}; it is tried on", retry_s=retry_s
+        )
+    if view.hopeless:
+        return Refused(503, "no-room", f"site {view.key} fits on no node{reason}", retry_s=HOPELESS_RETRY_S)
+    return Refused(503, "starting", f"site {view.key} is {view.phase.value}{reason}", retry_s=retry_s)
+
+
+def _unknown(host: str, instance: str) -> Refused:
+    which = f" with instance {instance}" if instance else ""
+    return Refused(
+        404,
+        "unknown-host",
+        f"no site{which} answers for {host} here. A front end makes one by sending X-Backend, X-User and X-Application "
+        "with a request, an operator with POST /v1/sites (docs/door.md); check also that the host is spelled right",
+    )

@@ -1,0 +1,142 @@
+"""The messages between nodes about sites: the bodies of the calls `site.*`, and their errors.
+
+An error is sent with its kind, so that the caller raises the same one as a local keeper would.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+import msgspec
+
+from node.base.errors import Busy, CallerError, InvalidValue, MissingImage, NodeError, NotNow, UnknownImage, UnknownSite
+from scheduler.model.errors import NotPossible, Overloaded, SchedulerError
+from scheduler.model.errors import UnknownSite as NotKept
+from scheduler.model.site import KeptSite, Site, SiteUse, SiteView
+from scheduler.sites.claims import SiteClaim
+
+WANT, WAKE, SHOW, SLEEP, DROP = "site.want", "site.wake", "site.show", "site.sleep", "site.drop"
+FIND, WHO, LIST = "site.find", "site.who", "site.list"
+USED, UNREADY, CHANGED = "site.used", "site.unready", "site.changed"
+MOVE, COMPARE, FREEZE, COPY = "site.move", "site.compare", "site.freeze", "site.copy"
+RESTART = "site.restart"
+
+NO_ROOM = b"no room"
+"""The answer to an order to thaw a container that ends instead, so that another one starts where there is room."""
+
+ENTRIES_MAX = 1_000
+"""The most sites in one call."""
+
+
+class EnsureRequest(msgspec.Struct, frozen=True, array_like=True):
+    """A request for a site. The answer comes when it is awake or broken, or after a while. `wake`: False only defines
+    it."""
+
+    site: Site
+    wait_s: float
+    wake: bool = True
+
+
+class SiteKeyRequest(msgspec.Struct, frozen=True, array_like=True):
+    """A request about a site that exists already."""
+
+    key: str
+    wait_s: float = 0.0
+    why: str = ""
+
+
+class UseReport(msgspec.Struct, frozen=True, array_like=True):
+    """A site's use at one door: its open connections, the last use, and how long to count it as busy besides.
+    `jobs`, `unseen`: as in SiteUsed; doors of earlier releases don't say."""
+
+    key: str
+    open: int
+    age_s: float = 0.0
+    busy_s: float = 0.0
+    jobs: tuple[int, ...] = ()
+    unseen: bool = False
+
+
+class SiteUpdate(msgspec.Struct, frozen=True, array_like=True):
+    """The new state of a site; no view: its keeper no longer keeps it."""
+
+    key: str
+    view: SiteView | None = None
+
+
+class FreezeRequest(msgspec.Struct, frozen=True, array_like=True):
+    """An order to freeze or thaw a container."""
+
+    container: str
+    frozen: bool
+
+
+class SiteAnswer(msgspec.Struct, frozen=True, array_like=True):
+    """A site, or an error, or the node to ask instead."""
+
+    view: SiteView | None = None
+    refusal: str = ""
+    why: str = ""
+    elsewhere: str = ""
+
+
+UNKNOWN = "unknown"
+_KINDS: dict[str, Callable[[str], NodeError]] = {
+    UNKNOWN: UnknownSite,
+    "not-now": NotNow,
+    "no-image": MissingImage,
+    "busy": Busy,
+    "refused": CallerError,
+}
+
+encode = msgspec.msgpack.Encoder().encode
+
+
+def answer_of(error: SchedulerError | NodeError) -> SiteAnswer:
+    match error:
+        case NotKept() | UnknownSite():
+            kind = UNKNOWN
+        case UnknownImage():
+            why = f"the application needs the image {error.value}, which no node has (`fofoca image import`)"
+            return SiteAnswer(refusal="no-image", why=why)
+        case NotPossible() | NotNow():
+            kind = "not-now"
+        case Overloaded() | Busy():
+            kind = "busy"
+        case _:
+            kind = "refused"
+    return SiteAnswer(refusal=kind, why=str(error))
+
+
+def error_of(answer: SiteAnswer) -> NodeError:
+    return _KINDS.get(answer.refusal, CallerError)(answer.why)
+
+
+_T = TypeVar("_T")
+
+
+def _reader(kind: type[_T]) -> Callable[[bytes], _T]:
+    decode = msgspec.msgpack.Decoder(kind).decode
+
+    def read(payload: bytes) -> _T:
+        try:
+            return decode(payload)
+        except msgspec.MsgspecError as error:
+            raise InvalidValue("call", "(not shown)", f"expected a call of this version ({error})") from None
+
+    return read
+
+
+read_wanted = _reader(EnsureRequest)
+read_named = _reader(SiteKeyRequest)
+read_uses = _reader(tuple[UseReport, ...])
+read_changes = _reader(tuple[SiteUpdate, ...])
+read_freeze = _reader(FreezeRequest)
+read_use = _reader(SiteUse)
+read_answer = _reader(SiteAnswer)
+read_views = _reader(tuple[SiteView, ...])
+read_site = _reader(Site)
+read_claim = _reader(SiteClaim)
+read_keepings = _reader(tuple[KeptSite, ...])
+read_text = _reader(str)

@@ -1,0 +1,82 @@
+"""Copies the images of running sites to a second node, so that the loss of one host does not stop a site for good.
+
+Images are copied to nodes whose containers need them, so the image of a site may be on a single node. The keeper of an
+awake site has one more node fetch it. Hashing the image chooses that node, so that each image goes to few nodes.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+
+import msgspec
+import trio
+
+from node.base import logs
+from node.base.errors import NodeError
+from node.containers.images.errors import ImageError
+from node.containers.images.reference import split_stack
+from node.gateway.sites import calls
+from node.peers.rpc import Peers
+from scheduler.sites.rendezvous import rendezvous_choice
+
+CALL_TIMEOUT_S = 5.0
+SEEN_MAX = 1_000
+
+log = logs.get("sites")
+_decode = msgspec.msgpack.Decoder(tuple[str, ...]).decode
+
+
+class ImageCopies:
+    """One node's part: asks other nodes to fetch images, and fetches those that it is asked to, one at a time.
+
+    `fetch` gets an image by its digest, if it is not here (ImageError).
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        keepers: Callable[[], list[str]],
+        fetch: Callable[[str], Awaitable[object]],
+        nursery: trio.Nursery,
+    ) -> None:
+        self._peers = peers
+        self._keepers = keepers
+        self._fetch = fetch
+        self._nursery = nursery
+        self._one_by_one = trio.CapacityLimiter(1)
+        self._seen: OrderedDict[tuple[str, str], None] = OrderedDict()
+        peers.register(calls.COPY, self._on_copy)
+
+    def ensure_copy(self, image: str, node: str) -> None:
+        """Have another node fetch the images (a stack of digests) of a site that runs on `node`, in the background."""
+        others = [each for each in self._keepers() if each != node]
+        if not image or not others:
+            return
+        which = image, rendezvous_choice(image, others)
+        if which in self._seen:
+            return
+        self._seen[which] = None
+        if len(self._seen) > SEEN_MAX:
+            self._seen.popitem(last=False)
+        self._nursery.start_soon(self._ask, *which)
+
+    async def _ask(self, image: str, node: str) -> None:
+        try:
+            await self._peers.call(node, calls.COPY, calls.encode(split_stack(image)), CALL_TIMEOUT_S)
+        except NodeError as error:
+            self._seen.pop((image, node), None)
+            log.debug("a node does not take a copy of an image", node=node, why=str(error))
+
+    async def _on_copy(self, keeper: str, payload: bytes) -> bytes:
+        digests = _decode(payload)
+        self._nursery.start_soon(self._get, digests)
+        return b""
+
+    async def _get(self, digests: tuple[str, ...]) -> None:
+        async with self._one_by_one:
+            for digest in digests:
+                try:
+                    await self._fetch(digest)
+                except (ImageError, NodeError, OSError) as error:
+                    log.warning("no second copy of an image could be had", image=digest, why=str(error))

@@ -1,0 +1,209 @@
+"""Runs the sites that this node keeps: carries out the actions of the scheduler's site machine.
+
+Adds what the machine can't know: which requests wait for a site, which doors know it and are told of changes, and
+containers on other nodes. Other nodes' calls are answered by node/gateway/sites/call_handlers.py.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+
+import trio
+
+from node.base import logs
+from node.base.errors import NodeError, PeerRefused
+from node.driver.driver import SchedulerDriver
+from node.gateway.sites import calls
+from node.gateway.sites.calls import SiteUpdate, encode
+from node.gateway.sites.probe import wait_until_ready
+from node.peers.rpc import Peers
+from scheduler.model.actions import Action, FreezeSiteTask, MoveSite, ProbeSite, SiteChanged, ThawSiteTask
+from scheduler.model.events import RemoveSite, SiteReady, SiteTaskFrozen, SiteTaskThawed, SiteUnready
+from scheduler.model.site import SitePhase, SiteView
+
+DOOR_LIFE_S = 90.0
+"""How long a door is told of a site's changes after asking for it. The door forgets the site earlier."""
+SITES_PER_DOOR_MAX = 20_000
+"""Above this number expired entries are removed."""
+COMING_UP = (SitePhase.STARTING, SitePhase.THAWING, SitePhase.AWAKE)
+LATER_S = 0.01
+"""Doors are told this much later that a site is awake, so that waiting requests are served first."""
+CALL_TIMEOUT_S = 5.0
+SEND_TRIES_MAX = 3
+THAW_TRIES_MAX = 40
+RETRY_S = 0.25
+
+log = logs.get("sites")
+
+
+class LocalSites:
+    """The sites that one node keeps. `copy` makes sure that another node has a site's image, too."""
+
+    def __init__(
+        self,
+        driver: SchedulerDriver,
+        peers: Peers,
+        nursery: trio.Nursery,
+        probe: Callable[[str, int, str, float], Awaitable[str]] = wait_until_ready,
+        copy: Callable[[str, str], None] = lambda image, node: None,
+    ) -> None:
+        self._copy = copy
+        self._probe_at = probe
+        self._driver = driver
+        self._machine = driver.machine
+        self._peers = peers
+        self._nursery = nursery
+        self._waiters: dict[str, dict[trio.Event, str]] = defaultdict(dict)
+        self._doors: dict[str, dict[str, float]] = defaultdict(dict)
+        self._unsent: dict[str, set[str]] = {}
+
+    # --- what the machine wants done
+
+    def perform(self, action: Action) -> bool:
+        """Carry out an action if it is about sites. Slow ones go on in the background."""
+        match action:
+            case ProbeSite():
+                self._nursery.start_soon(self._probe, action)
+            case FreezeSiteTask():
+                self._nursery.start_soon(self._freeze, action)
+            case ThawSiteTask():
+                self._nursery.start_soon(self._thaw, action)
+            case MoveSite():
+                self._nursery.start_soon(self._move, action)
+            case SiteChanged():
+                self._changed(action)
+            case _:
+                return False
+        return True
+
+    async def _probe(self, action: ProbeSite) -> None:
+        why = await self._probe_at(action.address, action.port, action.path, action.ready_s)
+        if why:
+            log.warning("a site's container does not answer", site=action.key, container=str(action.id), why=why)
+            self._driver.post(SiteUnready(action.key, why, action.id))
+        else:
+            self._driver.post(SiteReady(action.key, action.id))
+
+    async def _freeze(self, action: FreezeSiteTask) -> None:
+        """Freeze a container. Unless its node refuses, it counts as frozen, because thawing it later does no harm."""
+        worked, use = True, None
+        try:
+            answer = await self._set_frozen(action.node, str(action.id), frozen=True)
+            use = calls.read_use(answer) if answer else None
+        except PeerRefused as error:
+            log.warning("a site's container can't be frozen", site=action.key, why=error.why)
+            worked = False
+        except NodeError as error:
+            log.debug("nobody knows whether a container is frozen", site=action.key, why=str(error))
+        self._driver.post(SiteTaskFrozen(action.key, action.id.job, worked, use))
+
+    async def _thaw(self, action: ThawSiteTask) -> None:
+        """Thaw a container. If its node does not answer, try again some times."""
+        for _ in range(THAW_TRIES_MAX):
+            try:
+                if await self._set_frozen(action.node, str(action.id), frozen=False) == calls.NO_ROOM:
+                    return  # its home hears of its end
+                break
+            except PeerRefused:
+                break
+            except NodeError:
+                await trio.sleep(RETRY_S)
+        self._driver.post(SiteTaskThawed(action.key, action.id.job))
+
+    async def _set_frozen(self, node: str, container: str, *, frozen: bool) -> bytes:
+        request = encode(calls.FreezeRequest(container, frozen))
+        return await self._peers.call(node, calls.FREEZE, request, CALL_TIMEOUT_S)
+
+    async def _move(self, action: MoveSite) -> None:
+        try:
+            await self._peers.call(action.keeper, calls.MOVE, encode(action.site), CALL_TIMEOUT_S)
+        except NodeError as error:
+            log.debug("a site stays for now", site=action.site.key, keeper=action.keeper, why=str(error))
+        else:
+            self._driver.post(RemoveSite(action.site.key, moved=True))
+
+    # --- waiting requests, and doors that are told of changes
+
+    def _changed(self, change: SiteChanged) -> None:
+        waiters = self._waiters.get(change.key, {})
+        for waiter in waiters:
+            waiter.set()
+        now, view = trio.current_time(), self._view(change.key)
+        if view is not None and view.phase is SitePhase.AWAKE:
+            self._copy(self._machine.site_spec(change.key).spec.image_digest, view.node)
+        answered = set() if change.everywhere or view is None or not view.settled else set(waiters.values())
+        told: list[str] = []
+        for door in self._machine.keepers() if change.everywhere else list(self._doors):
+            if door in answered:  # its present state
+                continue
+            known = self._doors[door]
+            if change.everywhere or known.get(change.key, 0.0) > now:
+                told.append(door)
+            else:
+                known.pop(change.key, None)
+        if view is not None and view.phase in COMING_UP:
+            self._nursery.start_soon(self._send_later, told, change.key)
+        else:
+            self._send_soon(told, change.key)
+
+    async def _send_later(self, doors: Iterable[str], key: str) -> None:
+        await trio.sleep(LATER_S)
+        self._send_soon(doors, key)
+
+    def _send_soon(self, doors: Iterable[str], key: str) -> None:
+        for door in doors:
+            if door in self._unsent:
+                self._unsent[door].add(key)
+            else:
+                self._unsent[door] = {key}
+                self._nursery.start_soon(self._send, door)
+
+    async def _send(self, door: str) -> None:
+        """One call at a time to each door, each with what is true when it is made: so none overtakes another."""
+        tries = 0
+        while keys := sorted(self._unsent[door])[: calls.ENTRIES_MAX]:
+            self._unsent[door].difference_update(keys)
+            updates = [SiteUpdate(key, self._view(key)) for key in keys]
+            try:
+                await self._peers.call(door, calls.CHANGED, encode(updates), CALL_TIMEOUT_S)
+            except NodeError as error:
+                tries += 1
+                if tries < SEND_TRIES_MAX:
+                    self._unsent[door].update(keys)
+                    await trio.sleep(RETRY_S)
+                else:
+                    log.debug("a door was not told of sites", door=door, sites=len(keys), why=str(error))
+            else:
+                tries = 0
+        del self._unsent[door]
+
+    def _view(self, key: str) -> SiteView | None:
+        return self._machine.site(key, trio.current_time()) if self._machine.keeps(key) else None
+
+    def known_by(self, door: str, keys: Iterable[str]) -> None:
+        """Tell a door about changes of these sites from now on, for a while."""
+        now, known = trio.current_time(), self._doors[door]
+        known.update(dict.fromkeys(keys, now + DOOR_LIFE_S))
+        if len(known) > SITES_PER_DOOR_MAX:
+            self._doors[door] = {key: until_s for key, until_s in known.items() if until_s > now}
+
+    async def wait_until_settled(self, key: str, door: str, wait_s: float) -> SiteView:
+        """Return a site once it is awake or can't be, else its state after a while. Raises UnknownSite."""
+        view = self._machine.site(key, trio.current_time())
+        with trio.move_on_after(wait_s):
+            while not view.settled:
+                await self._next_change(key, door)
+                view = self._machine.site(key, trio.current_time())
+        return view if view.settled else self._machine.site(key, trio.current_time())
+
+    async def _next_change(self, key: str, door: str) -> None:
+        changed = trio.Event()
+        waiters = self._waiters[key]
+        waiters[changed] = door
+        try:
+            await changed.wait()
+        finally:
+            del waiters[changed]
+            if not waiters:
+                self._waiters.pop(key, None)

@@ -1,0 +1,58 @@
+"""Waits until a container answers at its address: tries every few milliseconds at first, then less often."""
+
+from __future__ import annotations
+
+import math
+import os
+
+import trio
+
+from node.base.http.connections import connected
+from node.containers.allocations.monitoring.probes import answered_status
+
+FIRST_PAUSE_S = 0.001
+PAUSE_GROWTH = 1.15
+"""Keeps the delay below a twentieth of the start's own time, because people wait for it."""
+PAUSE_S_MAX = 0.25
+CONNECT_TIMEOUT_S = 0.25
+"""The kernel repeats a packet sent before the container's link was up only after a second, so a new try is quicker."""
+ANSWER_TIMEOUT_S = 5.0
+
+
+async def wait_until_ready(address: str, port: int, path: str, ready_s: float) -> str:
+    """Return "" when the port takes connections (and answers a GET of `path`, if given), else why not after
+    `ready_s`."""
+    pause_s, why = FIRST_PAUSE_S, ""
+    with trio.move_on_after(ready_s if ready_s > 0 else math.inf):
+        while (why := await _tried(address, port, path)) != "":
+            await trio.sleep(pause_s)
+            pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_S_MAX)
+        return ""
+    return f"nothing answers at port {port} within {ready_s:g} s of its start: {why or 'no connection'}"
+
+
+async def _tried(address: str, port: int, path: str) -> str:
+    try:
+        with trio.fail_after(CONNECT_TIMEOUT_S):
+            stream = await connected(address, port)
+    except trio.TooSlowError:
+        return "no connection in time"
+    except OSError as error:
+        return os.strerror(error.errno).lower() if error.errno else str(error)
+    async with stream:
+        if not path:
+            return ""
+        try:
+            with trio.fail_after(ANSWER_TIMEOUT_S):
+                return await _got(stream, address, path)
+        except (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError):
+            return f"GET {path} is not answered"
+
+
+async def _got(stream: trio.SocketStream, address: str, path: str) -> str:
+    host = f"[{address}]" if ":" in address else address
+    request = f"GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
+    status, _ = await answered_status(stream, request.encode())
+    if status is None:
+        return f"GET {path} is not answered by HTTP"
+    return "" if status < 500 else f"GET {path} is answered by {status}"

@@ -1,0 +1,117 @@
+"""Reports how much sites are used at this node's door to their keepers, in batches.
+
+Owns the counts of open connections. Changes are sent soon. Open connections are sent again now and then, in case the
+keeper has restarted.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable
+
+import msgspec
+import trio
+
+from node.base import logs
+from node.base.errors import NodeError
+from node.gateway.sites import calls
+from node.gateway.sites.calls import UseReport, encode
+from scheduler.model.config import SITE_USE_REPEAT_S
+from scheduler.model.site import SiteView
+
+GATHER_S = 0.05
+"""Most requests have ended by then, so that one report covers their begin and end."""
+SEND_INTERVAL_S = 0.5
+CALL_TIMEOUT_S = 5.0
+
+log = logs.get("sites")
+
+
+class _Use(msgspec.Struct):
+    """`open`: connections by the job whose container they lead to."""
+
+    open: Counter[int] = msgspec.field(default_factory=Counter)
+    unseen: bool = False
+    used_s: float = 0.0
+    sent_s: float = -math.inf
+
+
+class UseReporter:
+    """`call`: a node, a method, its payload and a timeout; NodeError if there is no answer."""
+
+    def __init__(
+        self, keepers: Callable[[], list[str]], call: Callable[[str, str, bytes, float], Awaitable[bytes]]
+    ) -> None:
+        self._keepers = keepers
+        self._call = call
+        self._uses: dict[tuple[str, str], _Use] = {}
+        self._unsent: set[tuple[str, str]] = set()
+        self._changed = trio.Event()
+
+    async def run(self) -> None:
+        """Tell keepers how their sites are used, until cancelled."""
+        while True:
+            with trio.move_on_after(SITE_USE_REPEAT_S):
+                await self._changed.wait()
+                await trio.sleep(GATHER_S)
+            self._changed = trio.Event()
+            await self._send()
+            await trio.sleep(SEND_INTERVAL_S)
+
+    def began(self, view: SiteView) -> None:
+        self._used(view).open[view.job] += 1
+
+    def ended(self, view: SiteView) -> None:
+        connections = self._used(view).open
+        connections[view.job] -= 1
+        if connections[view.job] <= 0:
+            del connections[view.job]
+
+    def answered(self, view: SiteView) -> None:
+        """A front end was told where the site is."""
+        self._used(view).unseen = True
+
+    def is_open(self, key: str, keeper: str) -> bool:
+        use = self._uses.get((key, keeper))
+        return use is not None and bool(use.open)
+
+    def _used(self, view: SiteView) -> _Use:
+        which = view.key, view.keeper
+        use = self._uses.get(which) or self._uses.setdefault(which, _Use())
+        use.used_s = trio.current_time()
+        self._unsent.add(which)
+        self._changed.set()
+        return use
+
+    async def _send(self) -> None:
+        now = trio.current_time()
+        again = [each for each, use in self._uses.items() if use.open and now - use.sent_s > SITE_USE_REPEAT_S]
+        by_keeper: dict[str, list[str]] = defaultdict(list)
+        for key, keeper in self._unsent | set(again):
+            by_keeper[keeper].append(key)
+        self._unsent.clear()
+        async with trio.open_nursery() as nursery:
+            for keeper, keys in by_keeper.items():
+                for start in range(0, len(keys), calls.ENTRIES_MAX):
+                    nursery.start_soon(self._send_to, keeper, keys[start : start + calls.ENTRIES_MAX])
+
+    async def _send_to(self, keeper: str, keys: list[str]) -> None:
+        now = trio.current_time()
+        reports = []
+        for key in keys:
+            use = self._uses[key, keeper]
+            use.sent_s = now
+            age_s = 0.0 if use.open else now - use.used_s
+            reports.append(UseReport(key, use.open.total(), age_s, 0.0, tuple(use.open), use.unseen))
+        try:
+            await self._call(keeper, calls.USED, encode(reports), CALL_TIMEOUT_S)
+        except NodeError as error:
+            log.debug("a keeper was not told of use", keeper=keeper, why=str(error))
+            if keeper in self._keepers():
+                self._unsent.update((key, keeper) for key in keys)
+                self._changed.set()
+                return
+        for key in keys:
+            if (key, keeper) not in self._unsent and not self._uses[key, keeper].open:
+                del self._uses[key, keeper]

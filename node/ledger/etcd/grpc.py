@@ -1,0 +1,197 @@
+"""Carries out transactions of etcd's by gRPC: the JSON gateway takes etcd ten times as long for what has many rows.
+
+Owns the messages of `etcdserverpb.KV/Txn` (etcd.io/docs/v3.4/dev-guide/api_reference_v3), which callers know as the
+gateway writes them, and the part of HTTP/2 that one call at a time on a connection needs.
+"""
+
+from __future__ import annotations
+
+import ssl
+from base64 import b64decode, b64encode
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import h2.config
+import h2.connection
+import h2.events
+import trio
+from h2.exceptions import ProtocolError
+
+from node.base.http.streams import BufferedStream, KeptStreams
+from node.ledger.etcd.connection import GrpcError, open_stream
+
+READ_BYTES = 256 << 10
+HEAD = (
+    (":method", "POST"),
+    (":scheme", "https"),
+    (":path", "/etcdserverpb.KV/Txn"),
+    (":authority", "etcd"),
+    ("te", "trailers"),
+    ("content-type", "application/grpc"),
+)
+VARINT, BYTES = 0, 2
+RANGE, PUT, DELETE = 1, 2, 3
+TARGETS = {"CREATE": 1, "VALUE": 3}
+
+
+class GrpcConnection(BufferedStream):
+    """A connection to one member, for one call at a time."""
+
+    def __init__(self, below: trio.SocketStream, stream: trio.abc.Stream) -> None:
+        super().__init__(below, stream)
+        self._http = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
+        self._http.initiate_connection()
+        self._http.increment_flow_control_window(1 << 30)
+
+    async def transact(self, body: Mapping[str, Any]) -> dict[str, Any]:
+        """Carry out a transaction. GrpcError; OSError, ProtocolError of h2, and trio's of streams."""
+        http = self._http
+        stream = http.get_next_available_stream_id()
+        http.send_headers(stream, HEAD)
+        message = _request(body)
+        unsent = memoryview(b"\0" + len(message).to_bytes(4) + message)
+        answer = bytearray()
+        status: dict[str, str] = {}
+        while True:
+            while unsent and (room := min(http.local_flow_control_window(stream), http.max_outbound_frame_size)):
+                http.send_data(stream, bytes(unsent[:room]), end_stream=len(unsent) <= room)
+                unsent = unsent[room:]
+            if to_send := http.data_to_send():
+                await self.stream.send_all(to_send)
+            received = await self.stream.receive_some(READ_BYTES)
+            if not received:
+                raise OSError("it ended the connection without an answer")
+            for event in http.receive_data(bytes(received)):
+                if isinstance(event, h2.events.DataReceived):
+                    answer += event.data
+                    http.acknowledge_received_data(event.flow_controlled_length, stream)
+                elif isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
+                    status |= {str(name): str(value) for name, value in event.headers}
+                elif isinstance(event, h2.events.StreamReset | h2.events.ConnectionTerminated):
+                    raise OSError(f"it ended the call: {event.error_code}")
+                elif isinstance(event, h2.events.StreamEnded):
+                    if (code := int(status.get("grpc-status", "2"))) != 0:
+                        raise GrpcError(status.get("grpc-message", "no reason given"), code)
+                    return _answer(bytes(answer[5:]))
+
+    def quiet(self) -> bool:
+        """By HTTP/2 a good connection may have things to say between calls."""
+        return True
+
+
+class GrpcConnections:
+    """Connections to all members, kept open between calls."""
+
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        """`tls`: for members whose URL says https."""
+        if tls is not None:
+            tls.set_alpn_protocols(["h2"])
+        self._tls = tls
+        self._idle = KeptStreams[str, GrpcConnection]()
+
+    async def transact(self, url: str, body: Mapping[str, Any]) -> dict[str, Any]:
+        """Carry out a transaction at the member at `url`. GrpcError; OSError, with what went wrong."""
+        connection = self._idle.take(url) or GrpcConnection(*await open_stream(url, self._tls))
+        try:
+            answer = await connection.transact(body)
+        except BaseException as error:
+            connection.close()
+            if isinstance(error, trio.BrokenResourceError | trio.ClosedResourceError | ProtocolError):
+                raise OSError(str(error.__cause__ or error) or type(error).__name__) from error
+            raise
+        self._idle.keep(url, connection)
+        return answer
+
+    def close(self) -> None:
+        """End all that wait for a call."""
+        self._idle.close()
+
+
+# --- messages
+
+
+def _varint(value: int) -> bytes:
+    written = bytearray()
+    while value > 127:
+        written.append(value & 127 | 128)
+        value >>= 7
+    written.append(value)
+    return bytes(written)
+
+
+def _field(number: int, value: int | bytes) -> bytes:
+    if isinstance(value, int):
+        return _varint(number << 3 | VARINT) + _varint(value)
+    return _varint(number << 3 | BYTES) + _varint(len(value)) + value
+
+
+def _text(body: Mapping[str, Any], name: str) -> bytes:
+    return b64decode(body.get(name, ""))
+
+
+def _request(body: Mapping[str, Any]) -> bytes:
+    parts = [_field(1, _condition(each)) for each in body.get("compare", ())]
+    for number, branch in ((2, "success"), (3, "failure")):
+        parts += [_field(number, _operation(each)) for each in body.get(branch, ())]
+    return b"".join(parts)
+
+
+def _condition(body: Mapping[str, Any]) -> bytes:
+    """`EQUAL` and a revision of 0 are what a field that is left out says; but the revision names the target."""
+    of = _field(2, TARGETS[body["target"]]) + _field(3, _text(body, "key"))
+    return of + (_field(7, _text(body, "value")) if body["target"] == "VALUE" else _field(5, 0))
+
+
+def _operation(body: Mapping[str, Any]) -> bytes:
+    ((kind, asked),) = body.items()
+    key = _field(1, _text(asked, "key"))
+    if kind == "requestPut":
+        lease = _field(3, int(asked["lease"])) if "lease" in asked else b""
+        return _field(PUT, key + _field(2, _text(asked, "value")) + lease)
+    end = _field(2, _text(asked, "range_end")) if "range_end" in asked else b""
+    return _field(DELETE if kind == "requestDeleteRange" else RANGE, key + end)
+
+
+def _read(message: bytes) -> Iterator[tuple[int, int | bytes]]:
+    """Yield the fields of a message."""
+    at = 0
+
+    def varint() -> int:
+        nonlocal at
+        value = shift = 0
+        while True:
+            byte = message[at]
+            at += 1
+            value |= (byte & 127) << shift
+            shift += 7
+            if byte < 128:
+                return value
+
+    while at < len(message):
+        tag = varint()
+        if tag & 7 == VARINT:
+            yield tag >> 3, varint()
+        else:
+            length = varint()
+            at += length
+            yield tag >> 3, message[at - length : at]
+
+
+def _answer(message: bytes) -> dict[str, Any]:
+    fields = list(_read(message))
+    operations = [_read(value) for number, value in fields if number == 3 and isinstance(value, bytes)]
+    return {"succeeded": (2, 1) in fields, "responses": [_result(*next(each)) for each in operations]}
+
+
+def _result(number: int, message: int | bytes) -> dict[str, Any]:
+    """Only what was read is of interest."""
+    if number != RANGE or not isinstance(message, bytes):
+        return {}
+    rows: Iterable[dict[int, int | bytes]] = (
+        dict(_read(value)) for number, value in _read(message) if number == 2 and isinstance(value, bytes)
+    )
+    return {"response_range": {"kvs": [{"value": b64encode(_bytes(row.get(5, b""))).decode()} for row in rows]}}
+
+
+def _bytes(value: int | bytes) -> bytes:
+    return value if isinstance(value, bytes) else b""

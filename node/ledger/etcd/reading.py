@@ -1,0 +1,91 @@
+"""Reads homes' records in etcd, by whoever holds them or only looks.
+
+What is kept there is described in docs/ledger.md; ledger.py writes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from node.ledger.etcd.client import EtcdGateway, data, get, text, transact
+from node.ledger.etcd.transactions import PARTED, WHOLE, read_part_key, read_row_key
+from node.ledger.protocol import Content, LedgerCorrupt
+
+PAGE_ROWS_MAX = 1_024
+PAGE_BYTES = 4 << 20
+_COPY = b" copy"
+
+
+class Tail(msgspec.Struct, frozen=True):
+    """How many transactions there have been, and how many pieces of a batch are aside, to be finished.
+
+    `copy`: the home's record is elsewhere, and this is on its way here, or what is left of it. Agents that know nothing
+    of copies can't read such a tail, and leave it alone.
+    """
+
+    sequence: int = 0
+    pending: int = 0
+    copy: bool = False
+
+    def encoded(self) -> bytes:
+        return b"%d %d%s" % (self.sequence, self.pending, _COPY if self.copy else b"")
+
+
+def read_tail(stored: bytes) -> Tail:
+    """Read a tail; LedgerCorrupt."""
+    try:
+        sequence, pending = map(int, stored.removesuffix(_COPY).split())
+    except ValueError:
+        raise LedgerCorrupt(f"etcd: the tail of this home's record can't be read: {stored!r}") from None
+    return Tail(sequence, pending, stored.endswith(_COPY))
+
+
+async def read_record(etcd: EtcdGateway, prefix: str) -> Content | None:
+    """Return a home's record as it is now, without taking it; None if it is not there. EtcdError, LedgerCorrupt."""
+    _, (stored,) = await transact(etcd, [], [get(f"{prefix}tail".encode())])
+    return None if stored is None or read_tail(stored).copy else (await read_rows(etcd, prefix))[0]
+
+
+async def read_rows(etcd: EtcdGateway, prefix: str) -> tuple[Content, set[tuple[str, str]]]:
+    """Return all rows below a home's prefix, and which of them are in parts. EtcdError, LedgerCorrupt."""
+    tables: dict[str, dict[str, bytes]] = {}
+    parts: dict[tuple[str, str], list[bytes]] = {}
+    for name, stored in await scan(etcd, prefix, "parts/", "rows/"):  # "pending/" is between them
+        if name.startswith(b"parts/"):
+            parts.setdefault(read_part_key(name), []).append(stored)
+        elif name.startswith(b"rows/"):
+            table, key = read_row_key(name)
+            tables.setdefault(table, {})[key] = _whole(name, stored, parts.get((table, key), []))
+    return tables, set(parts)
+
+
+async def scan(etcd: EtcdGateway, home: str, folder: str, last: str = "") -> list[tuple[bytes, bytes]]:
+    """Return all keys below a folder of a home's, or from there to the `last` one, without the home's prefix, as they
+    were at one moment. EtcdError.
+    """
+    prefix = home.encode()
+    key, end = prefix + folder.encode(), prefix + (last or folder)[:-1].encode() + b"0"
+    pairs: list[tuple[bytes, bytes]] = []
+    revision, rows = "0", 8
+    while True:
+        answer = await etcd.call(
+            "/v3/kv/range", {"key": text(key), "range_end": text(end), "limit": str(rows), "revision": revision}
+        )
+        page = [(data(each, "key"), data(each, "value")) for each in answer.get("kvs", ())]
+        pairs += [(name.removeprefix(prefix), value) for name, value in page]
+        if not answer.get("more", False):
+            return pairs
+        revision, key = answer["header"]["revision"], page[-1][0] + b"\0"
+        size_bytes = sum(len(value) for _, value in page)
+        rows = min(PAGE_ROWS_MAX, rows * 2) if size_bytes < PAGE_BYTES // 2 else max(1, rows // 2)
+
+
+def _whole(name: bytes, stored: bytes, parts: Sequence[bytes]) -> bytes:
+    kind, rest = stored[:1], stored[1:]
+    if kind == WHOLE:
+        return rest
+    if kind != PARTED or rest != b"%d" % len(parts):
+        raise LedgerCorrupt(f"etcd: the row {name.decode(errors='replace')} of this home's record can't be read")
+    return b"".join(parts)

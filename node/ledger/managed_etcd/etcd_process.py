@@ -1,0 +1,211 @@
+"""Runs this host's member of the cluster's etcd: a process that outlives the agent, as containers do.
+
+Its data, its log and what it was told lie in the data directory. The agent looks after it, and finds it by its command
+line. It has ports of its own, so an etcd that somebody else runs on this host is left alone.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from node.base import logs
+from node.base.config.sections import join_address
+from node.base.errors import NodeError
+from node.base.host.durable_file import write_durably
+from node.base.host.process_tree import beginning_with
+from node.base.host.set_aside import set_aside
+from node.ledger.managed_etcd.ledger_location import AUTHORITIES, OWN, Place
+
+STOP_S = 10.0
+POLL_S = 0.05
+LOG_BYTES_MAX = 4 << 20
+SPACE_BYTES = 8 << 30
+"""The most that etcd is meant for."""
+OPTIONS = (
+    "--client-cert-auth",
+    "--peer-client-cert-auth",
+    # Which addresses a node calls from is nobody's business: its certificate proves that it has the cluster's key.
+    "--experimental-peer-skip-client-san-verification",
+    # It would refuse a newcomer while a member is lost, which is what newcomers are for; member_planner.py sees to the
+    # quorum.
+    "--strict-reconfig-check=false",
+    "--pre-vote",
+    # Hosts are busy with tasks: a member that is starved for a moment is not gone.
+    "--heartbeat-interval=200",
+    "--election-timeout=2000",
+    "--auto-compaction-mode=periodic",
+    "--auto-compaction-retention=10m",
+    f"--quota-backend-bytes={SPACE_BYTES}",
+    "--logger=zap",
+    "--log-level=error",  # each write by the gateway is a warning
+    "--log-outputs=stderr",
+)
+UNKNOWN_ID = "unknown"
+"""The id in a rebuilt membership. It is not empty, so the member can never bootstrap a new cluster."""
+
+log = logs.get("protection")
+
+
+class Membership(msgspec.Struct, frozen=True):
+    """What a member is told when it begins: the etcd's id, and all its members' URLs, by host. `version`: of the place
+    that it serves. `id`: as etcd lists it; "" for one that founds it together with all others.
+    """
+
+    etcd: str
+    version: int
+    members: dict[str, str]
+    id: str = ""
+
+
+class EtcdProcess:
+    """The member on this host, if there is one. Its methods block."""
+
+    def __init__(self, folder: Path, node: str, address: str, listen: str, port: int) -> None:
+        """`address`: what others reach this host at; `port`: for clients, and the next one for members."""
+        self._folder = folder
+        self._data = folder / "data"
+        self._told = folder / "member"
+        self._log = folder / "log"
+        self._node = node
+        self._listen, self._port = listen, port
+        self._lock = threading.RLock()
+        self._process: subprocess.Popen[bytes] | None = None
+        self.client_url, self.peer_url = (f"https://{join_address(address, each)}" for each in (port, port + 1))
+
+    @staticmethod
+    def program() -> str | None:
+        """Return where etcd is, None where it is not installed."""
+        path = shutil.which("etcd", path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/bin:/usr/bin")
+        return os.path.realpath(path) if path else None
+
+    def membership(self) -> Membership | None:
+        """Return the stored membership, or None if the file is missing or damaged. See `repair` for those cases."""
+        try:
+            return msgspec.json.decode(self._told.read_bytes(), type=Membership)
+        except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+            return None
+
+    def repair(self, place: Place) -> None:
+        """Handle a damaged or missing membership file. Raises OSError.
+
+        If `place` lists this node as a member and the data exists, the file is rebuilt. That is sufficient because etcd
+        reads its peers from its own data. Otherwise the remaining files are moved aside.
+        """
+        with self._lock:
+            if self.membership() is not None or not (self._told.exists() or self._data.exists()):
+                return
+            set_aside(self._told, "the etcd membership file is damaged")
+            if place.etcd and self._node in dict(place.members) and any(self._data.glob("member/wal/*.wal")):
+                rebuilt = Membership(place.etcd, place.version, {self._node: self.peer_url}, UNKNOWN_ID)
+                write_durably(self._told, msgspec.json.encode(rebuilt), 0o600)
+                log.warning("rebuilt the damaged or missing etcd membership file", path=str(self._told))
+            else:
+                self.end()
+
+    def begin(self, membership: Membership) -> None:
+        """Start this member. The data of a different, earlier membership is moved aside. Raises OSError."""
+        with self._lock:
+            former = self.membership()
+            if former is None or (former.etcd, former.id) != (membership.etcd, membership.id):
+                self.end()
+                write_durably(self._told, msgspec.json.encode(membership), 0o600)
+            self.keep_running()
+
+    def keep_running(self) -> None:
+        """Start the process if it should run and does not. OSError, NodeError."""
+        with self._lock:
+            membership = self.membership()
+            if membership is not None and not self._pids():
+                self._trim_log()
+                self._start(membership)
+
+    def restart(self) -> None:
+        """Restart etcd, which reads its trusted authorities only at startup. Raises OSError or NodeError."""
+        with self._lock:
+            self.stop()
+            self.keep_running()
+
+    def go_on_alone(self) -> None:
+        """Restart etcd as a cluster of one member, with its current data. Raises OSError or NodeError."""
+        with self._lock:
+            membership = self.membership()
+            if membership is None or not self._data.exists():
+                raise NodeError(f"this host has no etcd data in {self._data}; recover on another member")
+            self.stop()
+            self._start(membership, "--force-new-cluster")
+
+    def _start(self, membership: Membership, *more: str) -> None:
+        program = self.program()
+        if program is None:
+            raise NodeError("this host has no etcd any more (on Debian: apt-get install etcd-server)")
+        with self._log.open("ab") as output:
+            self._process = subprocess.Popen(
+                [program, *self._arguments(membership), *more],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                cwd="/",
+                start_new_session=True,
+                env={"ETCD_UNSUPPORTED_ARCH": "arm64"},  # version 3.4 wants to hear it there
+            )
+
+    def end(self) -> None:
+        """Stop being a member. The data is moved aside, because it may be the last copy. Raises OSError."""
+        with self._lock:
+            self._told.unlink(missing_ok=True)
+            self.stop()
+            set_aside(self._data, "this host is no longer a member of that etcd cluster")
+
+    def _trim_log(self) -> None:
+        if self._log.exists() and self._log.stat().st_size > LOG_BYTES_MAX:
+            self._log.unlink()
+
+    def _arguments(self, membership: Membership) -> list[str]:
+        trusted, own = self._folder / AUTHORITIES, self._folder / OWN
+        listen = [f"https://{join_address(self._listen, port)}" for port in (self._port, self._port + 1)]
+        certificates = [f"--{peer}{option}={path}" for peer in ("", "peer-") for option, path in
+                        (("trusted-ca-file", trusted), ("cert-file", own), ("key-file", own))]  # fmt: skip
+        return [
+            self._first_word,
+            f"--name={self._node}",
+            f"--listen-client-urls={listen[0]}",
+            f"--advertise-client-urls={self.client_url}",
+            f"--listen-peer-urls={listen[1]}",
+            f"--initial-advertise-peer-urls={self.peer_url}",
+            f"--initial-cluster={','.join(f'{name}={url}' for name, url in membership.members.items())}",
+            f"--initial-cluster-token={membership.etcd}",
+            f"--initial-cluster-state={'existing' if membership.id else 'new'}",
+            *certificates,
+            *OPTIONS,
+        ]
+
+    @property
+    def _first_word(self) -> str:
+        return f"--data-dir={self._data}"
+
+    def _pids(self) -> list[int]:
+        if self._process is not None and self._process.poll() is None:
+            return [self._process.pid]
+        program = self.program()  # an earlier agent may have started it
+        return [] if program is None else list(beginning_with([program, self._first_word]))
+
+    def stop(self) -> None:
+        """Stop the process, which leaves all that it has. Blocks."""
+        deadline = time.monotonic() + STOP_S
+        number = signal.SIGTERM
+        while pids := self._pids():
+            for pid in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+            time.sleep(POLL_S)
+            if time.monotonic() > deadline:
+                number = signal.SIGKILL

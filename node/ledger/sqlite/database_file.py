@@ -1,0 +1,323 @@
+"""All blocking work on a ledger's SQLite file: checks before SQLite opens it, its schema and its rows.
+
+SQLite forgives too much: an empty file is a new database to it, and then it removes the log beside it. So the files are
+compared with what is known of them (lock.py) first, and nothing is changed where something is missing.
+
+The lock on the file is exclusive (`locking_mode`), and so SQLite keeps the index of its log in memory. It would be a
+mapped file else, and a full disk ends a process that writes to one where the file system copies on write (btrfs).
+Nobody else can read the file meanwhile; the agent makes copies.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sqlite3
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from enum import Enum
+from itertools import groupby
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import quote
+from zlib import crc32
+
+from node.base import logs
+from node.base.host.durable_file import sync_folder
+from node.ledger.origin import Origin
+from node.ledger.protocol import Content, LedgerCorrupt, LedgerError, LedgerFull, LedgerLocked
+from node.ledger.sqlite.lock import Known
+from node.ledger.sqlite.write_ahead_log import NO_SALTS, LogReader, is_whole
+from scheduler.core.records import HOST_LOCAL_TABLES
+from scheduler.model.actions import Change, Delete, Put
+
+SCHEMA_VERSION = 1
+APPLICATION_ID = 0x464F464C  # "FOFL": tells `file`, and us, that the file is a Fofoca ledger
+WAL_BYTES_KEPT_MAX = 16 * 2**20
+BUSY_TIMEOUT_S = 5.0  # how long another reader of the file may hold up the start
+PROBE_BYTES = 128 << 10
+MAGIC = b"SQLite format 3\0"
+HEADER_BYTES = 100
+ROWS_NAMED_MAX = 5
+NUMBERED = 1 << 24
+"""SQLite numbers rows by itself (`rowid`) and keeps no checksums. Here a row's number is a count times this, and the
+row's checksum: nothing else uses the number, and agents that know nothing of checksums read and write the same rows.
+Smaller numbers are SQLite's own, of rows without a checksum. A thousand rows a second can be numbered for 17 years.
+"""
+
+GO_ON = "restore a backup, or see what is left without one (`fofoca node restore`, `repair`); containers run on"
+
+_CREATE = """
+CREATE TABLE record (name TEXT NOT NULL, key TEXT NOT NULL, value BLOB NOT NULL, UNIQUE (name, key))
+"""
+_PUT = "INSERT OR REPLACE INTO record (rowid, name, key, value) VALUES (?, ?, ?, ?)"
+_DELETE = "DELETE FROM record WHERE name = ? AND key = ?"
+
+log = logs.get("ledger")
+
+
+def log_path(path: Path) -> Path:
+    """Return where SQLite keeps the log of this file."""
+    return path.with_name(path.name + "-wal")
+
+
+def read_changes(path: Path, *, durable: bool = False) -> int:
+    """Return the change counter in the file's header, 0 for none; `durable`: once it can't go back.
+
+    Not while this process has the file open: that would end SQLite's locks.
+    """
+    try:
+        with path.open("rb") as file:
+            if durable:
+                os.fsync(file.fileno())
+            header = file.read(HEADER_BYTES)
+    except FileNotFoundError:
+        return 0
+    if header and not (header.startswith(MAGIC) and header[24:28] == header[92:96]):
+        raise LedgerCorrupt(f"{path} is damaged: it does not begin as an SQLite file does; {GO_ON}")
+    return int.from_bytes(header[24:28])
+
+
+class Files(Enum):
+    """What the files of a ledger are."""
+
+    AS_LEFT = "those that this node went on writing"
+    OLDER = "a copy, put back by hand: whole, but older"
+    OLDER_BESIDE_LOG = "the same, beside the log of the newer one, which is not for it"
+
+
+def check_before_opening(path: Path, known: Known | None, used: bool) -> Files:
+    """Return what the files are; LedgerCorrupt where SQLite would go on with less than they should hold.
+
+    `used`: something else says that there was a ledger here.
+    """
+    changes = read_changes(path)
+    if not changes and (known is not None or used):
+        fault = "is empty" if path.exists() else "is missing"
+        raise LedgerCorrupt(f"{path} {fault}, and with it this home's record; {GO_ON}")
+    if known is None:
+        return Files.AS_LEFT
+    reader = LogReader(log_path(path))
+    try:
+        position = reader.position(known.log.frames)
+    finally:
+        reader.close()
+    if changes < known.changes:
+        return Files.OLDER_BESIDE_LOG if position.salts == known.log.salts != NO_SALTS else Files.OLDER
+    if not known.log.frames or position == known.log or position.may_follow(known.log) or _is_folded(path, known):
+        return Files.AS_LEFT
+    if position.salts != known.log.salts or not is_whole(log_path(path)):
+        fault = "damaged" if log_path(path).exists() else "missing"
+        raise LedgerCorrupt(
+            f"{log_path(path)} is {fault}: up to {known.log.commits} commits, the newest ones, can't be read; {GO_ON}"
+        )
+    return Files.OLDER
+
+
+def _is_folded(path: Path, known: Known) -> bool:
+    """Whether a tool has folded the log into the file after the agent was killed, as SQLite's do when they open it."""
+    if log_path(path).exists():
+        return False
+    with closing(connect_to_copy(path)) as connection:
+        return last_row(connection) >= known.last_row > 0
+
+
+def set_log_aside(path: Path) -> None:
+    """Keep the log of another file from being taken for this one's."""
+    with suppress(FileNotFoundError):
+        log_path(path).rename(path.with_name(path.name + "-wal.outdated"))
+
+
+def connect_to_copy(path: Path) -> sqlite3.Connection:
+    """Open a file that nobody writes, for reading, without creating or changing files beside it."""
+    return sqlite3.connect(f"file:{quote(str(path))}?mode=ro&immutable=1", uri=True)
+
+
+def copy(connection: sqlite3.Connection, path: Path) -> None:
+    """Write a whole copy to a new file; `mark` makes it durable."""
+    os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600))
+    with closing(sqlite3.connect(path, isolation_level=None)) as target:
+        target.execute("PRAGMA synchronous = OFF")
+        connection.backup(target)
+        target.execute("PRAGMA journal_mode = DELETE")  # it needs no log beside it
+
+
+def mark(connection: sqlite3.Connection, made: Origin) -> None:
+    """Have the ledger say what it is, and nothing of containers: which there are by now, these know themselves."""
+    local = [Delete(row.table, row.key) for row in read_rows(connection) if row.table in HOST_LOCAL_TABLES]
+    write_batch(connection, [*local, made.row()], next_number(connection), synced=True)
+
+
+def connect(path: Path) -> sqlite3.Connection:
+    """Open or create the file, and see that it is whole. LedgerCorrupt, sqlite3.Error, OSError."""
+    os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600))
+    # Autocommit, because the batch says BEGIN and COMMIT itself; one thread at a time, never two at once.
+    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S)
+    try:
+        _prepare(connection, path)
+    except BaseException:
+        connection.close()
+        raise
+    sync_folder(path.parent)
+    return connection
+
+
+def _prepare(connection: sqlite3.Connection, path: Path) -> None:
+    connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # before anything looks at the log
+    fresh = not connection.execute("SELECT count(*) FROM sqlite_schema").fetchone()[0]
+    if not fresh:
+        check_content(connection, path)
+    connection.execute("PRAGMA journal_mode = WAL")
+    connection.execute("PRAGMA synchronous = FULL")
+    connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES_KEPT_MAX}")
+    if fresh:
+        connection.executescript(
+            f"BEGIN; {_CREATE}; PRAGMA application_id = {APPLICATION_ID};"
+            f" PRAGMA user_version = {SCHEMA_VERSION}; COMMIT;"
+        )
+
+
+def check_content(connection: sqlite3.Connection, path: Path) -> None:
+    """Raise LedgerCorrupt unless this is a ledger of this version, and whole as far as SQLite can tell."""
+    if connection.execute("PRAGMA application_id").fetchone()[0] != APPLICATION_ID:
+        raise LedgerCorrupt(f"{path}: an SQLite file, but not a Fofoca ledger; point the agent elsewhere")
+    version = connection.execute("PRAGMA user_version").fetchone()[0]
+    if version != SCHEMA_VERSION:
+        raise LedgerCorrupt(
+            f"{path}: written with ledger version {version}, this agent knows {SCHEMA_VERSION};"
+            " start the version of Fofoca that wrote it, or a newer one"
+        )
+    verdict = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
+    if verdict != "ok":
+        raise LedgerCorrupt(f"{path} is damaged: {verdict.splitlines()[-1]}; {GO_ON}")
+
+
+def count_change(connection: sqlite3.Connection) -> None:
+    """Have the file count one change more than any copy made before, once the log is folded into it.
+
+    SQLite counts from what it last read of the file's first page, so it must forget that.
+    """
+    connection.execute("PRAGMA shrink_memory")
+    connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+
+
+def close_in_order(connection: sqlite3.Connection) -> None:
+    """Fold the log into the file."""
+    try:
+        count_change(connection)
+    except sqlite3.Error as error:  # a full disk, or the one that ended the ledger
+        log.warning("the ledger is closed as it is", why=str(error))
+    connection.close()
+
+
+class Row(NamedTuple):
+    """A row as it is stored; `whole`: its checksum is right, or it has none."""
+
+    table: str
+    key: str
+    value: bytes
+    whole: bool
+
+
+def read_rows(connection: sqlite3.Connection) -> Iterator[Row]:
+    """Yield every row."""
+    for number, table, key, value in connection.execute(
+        "SELECT rowid, name, key, value FROM record ORDER BY name, key"
+    ):
+        yield checked(number, table, key, value)
+
+
+def checked(number: int, table: str, key: str, value: bytes) -> Row:
+    """Return a row as it was read."""
+    return Row(table, key, value, number < NUMBERED or number % NUMBERED == _checksum(table, key, value))
+
+
+def read_all(connection: sqlite3.Connection, path: Path) -> Content:
+    """Return every row: table -> key -> value. LedgerCorrupt."""
+    tables: dict[str, dict[str, bytes]] = {}
+    damaged: list[str] = []
+    for table, key, value, whole in read_rows(connection):
+        tables.setdefault(table, {})[key] = value
+        if not whole:
+            damaged.append(f"{table}/{key}")
+    if damaged:
+        named = ", ".join(damaged[:ROWS_NAMED_MAX]) + (", ..." if len(damaged) > ROWS_NAMED_MAX else "")
+        raise LedgerCorrupt(
+            f"{path} is damaged: {len(damaged)} of its rows are not as they were written: {named}; {GO_ON}"
+        )
+    return tables
+
+
+def last_row(connection: sqlite3.Connection) -> int:
+    """Return the number of the newest row, 0 for none."""
+    return int(connection.execute("SELECT coalesce(max(rowid), 0) FROM record").fetchone()[0])
+
+
+def next_number(connection: sqlite3.Connection) -> int:
+    """Return where the numbers of further rows begin."""
+    return last_row(connection) // NUMBERED + 1
+
+
+def write_batch(connection: sqlite3.Connection, changes: Sequence[Change], first: int, synced: bool) -> None:
+    """Commit the changes, all or none; their numbers begin with `first`."""
+    connection.execute(f"PRAGMA synchronous = {'FULL' if synced else 'NORMAL'}")
+    connection.execute("BEGIN IMMEDIATE")
+    try:
+        for put, alike in groupby(enumerate(changes, first), lambda change: isinstance(change[1], Put)):
+            connection.executemany(_PUT if put else _DELETE, (_row(number, change) for number, change in alike))
+        connection.execute("COMMIT")
+    except BaseException:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+        raise
+
+
+def _row(number: int, change: Change) -> tuple[str, str] | tuple[int, str, str, bytes]:
+    if isinstance(change, Delete):
+        return change.table, change.key
+    checksum = _checksum(change.table, change.key, change.value)
+    return number * NUMBERED + checksum, change.table, change.key, change.value
+
+
+def _checksum(table: str, key: str, value: bytes) -> int:
+    return crc32(value, crc32(f"{table}/{key}".encode())) % NUMBERED
+
+
+def number_anew(connection: sqlite3.Connection) -> None:
+    """Give checksums to the rows that an agent wrote which knows none, where it wrote them in the place of others."""
+    changed = [Put(row.table, row.key, row.value) for row in read_rows(connection) if not row.whole]
+    if changed:
+        write_batch(connection, changed, next_number(connection), synced=True)
+
+
+def translated(path: Path, error: sqlite3.Error | OSError) -> LedgerError:
+    """Return an error of SQLite's or the system's as one of the ledger's."""
+    primary = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    if is_full(path, error):
+        return LedgerFull(f"{path}: no space left for the ledger; free some and restart the agent")
+    if primary in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or "decode to UTF-8" in str(error):
+        return LedgerCorrupt(f"{path} is damaged: {error}; {GO_ON}")
+    if primary in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+        return LedgerLocked(f"{path}: another process keeps the ledger locked: {error}")
+    return LedgerError(f"{path}: {error}")
+
+
+def is_full(path: Path, error: sqlite3.Error | OSError) -> bool:
+    """Whether there was no room, on the disk or in a quota.
+
+    It is found before anything is synced, so a commit was taken back whole.
+    """
+    if isinstance(error, OSError):
+        return error.errno in (errno.ENOSPC, errno.EDQUOT)
+    code = getattr(error, "sqlite_errorcode", 0)
+    # SQLite calls a quota an error of the disk, and does not tell which one it was.
+    return code & 0xFF == sqlite3.SQLITE_FULL or (code == sqlite3.SQLITE_IOERR_WRITE and not _has_room(path.parent))
+
+
+def _has_room(folder: Path) -> bool:
+    try:
+        with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+            return file.write(bytes(PROBE_BYTES)) == PROBE_BYTES
+    except OSError as error:
+        return error.errno not in (errno.ENOSPC, errno.EDQUOT)

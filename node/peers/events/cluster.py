@@ -1,0 +1,182 @@
+"""The events of all nodes as one stream: a page of it, or everything from some point on, as it happens.
+
+Every node keeps its own events, and the node that a client asks collects them. An event that several nodes saw (a lost
+node) is listed once. The API checks permissions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+
+import msgspec
+import trio
+
+from node.base.errors import Busy, PeerError, PeerRefused
+from node.peers.events.cursor import Cursor
+from node.peers.events.event import PAGE_MAX, Event, EventFilter, EventPage, EventQuery
+from node.peers.events.feed import Feed
+from node.peers.events.log import EventLog, EventsUnreadable
+from node.peers.rpc import Peers, of_all
+
+METHOD = "events"
+CALL_TIMEOUT_S = 2.0
+WAIT_S_MAX = 30.0
+CATCH_UP = 1_000
+SIGHTINGS = 500
+"""How many of the last events that several nodes see are compared with new ones."""
+BEAT_S = 15.0
+RETRY_S = 1.0
+
+Followed = list[tuple[Event, str]]
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_query = msgspec.msgpack.Decoder(EventQuery).decode
+_decode_page = msgspec.msgpack.Decoder(EventPage).decode
+
+
+class _Gathered(msgspec.Struct, frozen=True):
+    """The first (or last) events of all nodes. `until`: up to where there is nothing else; `more`: there is, behind."""
+
+    events: list[Event]
+    until: dict[str, int]
+    missing: list[str]
+    more: bool
+
+
+class ClusterEvents:
+    """As one node sees them. `alive` names the other nodes that can be asked, `members` all that there are."""
+
+    def __init__(
+        self, own: EventLog, peers: Peers, alive: Callable[[], Sequence[str]], members: Callable[[], Iterable[str]]
+    ) -> None:
+        self.own = own
+        self._peers = peers
+        self._members = members
+        self._nodes: Callable[[], list[str]] = lambda: [peers.name, *alive()]
+        self._feed = Feed(self._nodes, self._ask)
+        self.run = self._feed.run
+        """Serves followers, until cancelled."""
+        peers.register(METHOD, self._on_call)
+
+    async def page(
+        self, wanted: EventFilter, cursor: Cursor, limit: int, *, newest: bool = False
+    ) -> tuple[list[Event], list[str]]:
+        """Return the first events after the cursor (`newest`: the last), and the nodes that did not answer.
+
+        The cursor goes on behind them.
+        """
+        seen = await self._sightings(cursor) if not newest else set()
+        gathered = await self._gather(wanted, cursor, limit, newest=newest)
+        for event in gathered.events:
+            cursor.took(event.source, event.position)
+        for node, until in gathered.until.items():
+            cursor.complete(node, until)
+        return _once(gathered.events, seen), gathered.missing
+
+    async def follow(self, wanted: EventFilter, cursor: Cursor) -> AsyncGenerator[Followed, None]:
+        """Yield everything after the cursor, each event with the cursor behind it; an empty list now and then."""
+        seen, more = await self._sightings(cursor), True
+        with self._feed.followed() as place:
+            while not self.own.ending:
+                if more or self._feed.lacks(cursor):
+                    gathered = await self._gather(wanted, cursor, CATCH_UP)
+                    more = gathered.more
+                    if followed := _stepwise(_once(gathered.events, seen), gathered.until, cursor):
+                        yield followed
+                    elif self._feed.lacks(cursor):  # The nodes that have them do not answer.
+                        await trio.sleep(RETRY_S)
+                    continue
+                followed = []
+                for event in place.take():
+                    if event.position > cursor.position(event.source):
+                        cursor.took(event.source, event.position)
+                        if wanted.takes(event) and _once([event], seen):
+                            followed.append((event, str(cursor)))
+                self._feed.advance(cursor)
+                if followed or not await self._feed.wait(BEAT_S):
+                    yield followed
+
+    def finish(self) -> None:
+        """End what followers wait for: the agent ends."""
+        self.own.finish()
+        self._feed.finish()
+
+    async def _gather(self, wanted: EventFilter, cursor: Cursor, limit: int, *, newest: bool = False) -> _Gathered:
+        nodes = self._nodes()
+        for node in {*nodes, *self._members()}:
+            cursor.complete(node, cursor.position(node))  # Also for nodes that are away: they go on from there.
+
+        answers = await of_all(
+            nodes, lambda node: self._ask(node, EventQuery(wanted, cursor.position(node), limit, newest))
+        )
+        pages = {node: page for node, page in answers.items() if page is not None}
+        missing = sorted(set(nodes) - set(pages))
+        events = sorted((event for page in pages.values() for event in page.events), key=_position)
+        until = {node: page.until for node, page in pages.items()}
+        if newest:
+            return _Gathered(events[-limit:], until, missing, False)
+        more = any(len(page.events) == limit for page in pages.values())
+        for event in reversed(events[limit:]):
+            until[event.source] = event.position - 1
+        return _Gathered(events[:limit], until, missing, more or len(events) > limit)
+
+    async def _ask(self, node: str, query: EventQuery) -> EventPage | None:
+        if node == self._peers.name:
+            try:
+                page = await self.own.read(query)
+            except EventsUnreadable:
+                return None
+        else:
+            try:
+                answer = await self._peers.call(node, METHOD, _encode(query), query.wait_s + CALL_TIMEOUT_S)
+                page = _decode_page(answer)
+            except (PeerError, Busy, msgspec.DecodeError):
+                return None
+        return EventPage([msgspec.structs.replace(event, source=node) for event in page.events], page.until)
+
+    async def _on_call(self, _sender: str, payload: bytes) -> bytes:
+        query = _decode_query(payload)
+        limit, wait_s = min(query.limit, PAGE_MAX), min(query.wait_s, WAIT_S_MAX)
+        try:
+            return _encode(await self.own.read(msgspec.structs.replace(query, limit=limit, wait_s=wait_s)))
+        except EventsUnreadable as error:
+            raise PeerRefused(self._peers.name, str(error)) from None
+
+    async def _sightings(self, cursor: Cursor) -> set[str]:
+        """Return the keys of what several nodes see and the reader has been told, as far as this node has seen it."""
+        query = EventQuery(EventFilter(kinds=("node", "token")), limit=SIGHTINGS, newest=True)
+        try:
+            known = (await self.own.read(query)).events
+        except EventsUnreadable:
+            return set()
+        told = cursor.position(self._peers.name)
+        return {event.notice.key for event in known if event.notice.key and event.position <= told}
+
+
+def _position(event: Event) -> int:
+    return event.position
+
+
+def _once(events: Iterable[Event], seen: set[str]) -> list[Event]:
+    """Leave out events that another node has reported already."""
+    unseen = []
+    for event in events:
+        key = event.notice.key
+        if key not in seen:
+            unseen.append(event)
+        if key:
+            seen.add(key)
+    return unseen
+
+
+def _stepwise(events: Iterable[Event], until: dict[str, int], cursor: Cursor) -> Followed:
+    """Pair each of all nodes' events, in order, with the cursor behind it; leave the cursor behind all."""
+    followed = []
+    for event in events:
+        for node, end in until.items():
+            cursor.complete(node, min(end, event.position - 1))
+        cursor.took(event.source, event.position)
+        followed.append((event, str(cursor)))
+    for node, end in until.items():
+        cursor.complete(node, end)
+    return followed

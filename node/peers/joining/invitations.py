@@ -1,0 +1,125 @@
+"""Makes invitations for new hosts, counts how often each may still be used, and answers the hosts.
+
+They live in memory, an hour unless said otherwise: after a restart of the agent new ones are made. A host that asks
+again, because the answer was lost on its way, is answered again and counts once. Once it is a member nobody gets the
+keys in its name.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from ipaddress import IPv4Network
+from typing import Any
+
+import msgspec
+
+from node.base.config.sections import join_address
+from node.base.errors import Busy, InvalidValue, NotPermitted
+from node.peers.joining.invitation import ID_BYTES, Invitation, Newcomer, Welcome
+
+LIVE_MAX = 1_000
+SEEDS_MAX = 5
+GROWN_BY_BITS = 8
+
+
+class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """What an invitation's answer is made of. `members`: as `GET /v1/members` has them, this node's first;
+    `alive`: those whose own agent can be asked, so that a new host may take the name of a lost one that another node
+    stands in for.
+    """
+
+    name: str
+    keys: Callable[[], str]
+    members: Callable[[], Sequence[Mapping[str, Any]]]
+    alive: Callable[[], Collection[str]]
+    pools: Callable[[], Iterable[str]]
+    own_pool: str
+    routed: bool
+    api_port: int
+
+
+class _Given(msgspec.Struct):
+    invitation: Invitation
+    hosts: int
+    until: float
+    came: dict[tuple[str, str], Welcome] = msgspec.field(default_factory=dict)
+
+
+class Invitations:
+    """Makes invitations, and answers the hosts that use one."""
+
+    def __init__(self, facts: ClusterFacts, clock: Callable[[], float] = time.time) -> None:
+        self._facts = facts
+        self._clock = clock
+        self._given: dict[bytes, _Given] = {}
+
+    def make(self, hosts: int, valid_s: float) -> tuple[Invitation, float]:
+        """Return a new invitation for a number of hosts, and when it expires; Busy."""
+        self._forget()
+        if len(self._given) >= LIVE_MAX:
+            raise Busy(f"this node has {LIVE_MAX:,} invitations that hold; wait for some to end")
+        invitation, until = Invitation.new(), self._clock() + valid_s
+        self._given[invitation.id] = _Given(invitation, hosts, until)
+        return invitation, until
+
+    def answer(self, body: bytes) -> bytes:
+        """Answer a host; NotPermitted where its invitation does not hold (any more), InvalidValue."""
+        self._forget()
+        given = self._given.get(body[:ID_BYTES])
+        if given is None:
+            raise NotPermitted(
+                "this node knows no such invitation, or it has ended; make one on it with `fofoca cluster invite`"
+            )
+        newcomer = given.invitation.open(body, Newcomer)
+        host = (newcomer.name, newcomer.address)
+        if host not in given.came:
+            if len(given.came) >= given.hosts:
+                raise NotPermitted(f"as many hosts have come by this invitation as it is for ({given.hosts})")
+            given.came[host] = self._welcome(newcomer)
+        elif host in {(member["name"], member["host"]) for member in self._facts.members()}:
+            raise NotPermitted(
+                f"{newcomer.name} has come by this invitation already; make another one for a second try"
+            )
+        return given.invitation.seal(given.came[host])
+
+    def _forget(self) -> None:
+        now = self._clock()
+        self._given = {id_: given for id_, given in self._given.items() if given.until > now}
+
+    def _welcome(self, newcomer: Newcomer) -> Welcome:
+        alive = self._facts.alive()
+        members = [member for member in self._facts.members() if member["name"] in alive]
+        for member in members:
+            if member["name"] == newcomer.name and member["host"] != newcomer.address:
+                raise InvalidValue(
+                    "name", newcomer.name, f"there is a node of this name at {member['host']}; choose another by --name"
+                )
+        seeds = tuple(join_address(str(member["host"]), int(member["port"])) for member in members[:SEEDS_MAX])
+        pool = self._free_pool(newcomer.networks)
+        port = int(members[0]["port"])
+        facts = self._facts
+        return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, facts.routed)
+
+    def _free_pool(self, networks: Iterable[str]) -> str:
+        """A pool beside this node's, as large, that no node has and that the host has no way to already."""
+        promised = [each.address_pool for given in self._given.values() for each in given.came.values()]
+        own = self._facts.own_pool
+        return free_pool(own, [*self._facts.pools(), own, *promised, *networks])
+
+
+def free_pool(like: str, taken: Iterable[str]) -> str:
+    """Return a network beside this one, as large, that overlaps with none of those taken; Busy."""
+    own, others = IPv4Network(like, strict=False), list(_networks(taken))
+    around = own.supernet(new_prefix=max(own.prefixlen - GROWN_BY_BITS, 8))
+    for pool in around.subnets(new_prefix=own.prefixlen):
+        if pool.network_address != around.network_address and not any(pool.overlaps(each) for each in others):
+            return str(pool)
+    raise Busy(f"no network is free for containers in {around}; give one by --network")
+
+
+def _networks(texts: Iterable[str]) -> Iterator[IPv4Network]:
+    for text in texts:
+        with suppress(ValueError):
+            yield IPv4Network(text, strict=False)

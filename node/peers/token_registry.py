@@ -1,0 +1,163 @@
+"""Remembers the tokens that were used at this node, and all revoked ones, in a file.
+
+Tokens are signed, so any node can check one without a register. A list of tokens can therefore only have used ones,
+collected from all nodes. Unused ones can still be revoked by their ids. A revocation is sent to all nodes at once, and
+to nodes that appear later, until they answer. It is never undone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+import msgspec
+import trio
+
+from node.base import logs
+from node.base.aligned_sleep import rest
+from node.base.errors import Busy, DiskFull, PeerError
+from node.base.host.durable_file import write_durably
+from node.base.host.set_aside import set_aside_if_damaged
+from node.base.security.tokens import Claims
+from node.peers.rpc import Peers, of_all
+
+METHOD = "tokens.revoked"
+TELL_TIMEOUT_S = 2.0
+SEEN_MAX = 10_000
+REVOKED_MAX = 100_000
+RETRY_S = 10.0
+NO_METHOD = "there is no method"
+"""The answer of nodes of the first release, which know no revocations."""
+
+log = logs.get("tokens")
+
+
+class SeenToken(Claims, frozen=True, array_like=True):
+    """A token without its signature: it opens nothing."""
+
+
+class _Register(msgspec.Struct, frozen=True, array_like=True):
+    seen: tuple[SeenToken, ...] = ()
+    revoked: dict[str, int] = {}
+
+
+_decode = msgspec.msgpack.Decoder(_Register).decode
+_decode_revoked = msgspec.msgpack.Decoder(dict[str, int]).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class TokenRegister:
+    """Of one node. `path` None: in memory."""
+
+    def __init__(self, path: Path | None, peers: Peers, alive: Callable[[], Sequence[str]]) -> None:
+        self._path = path
+        self._peers = peers
+        self._alive = alive
+        self._seen: dict[str, SeenToken] = {}
+        self._revoked: dict[str, int] = {}
+        self._changed = trio.Event()
+        self._writing = trio.Lock()
+        self._owed: set[str] = set()
+        """Nodes that did not answer, and have to be told again."""
+        self.revision = 0
+        """The number of changes to the revoked tokens."""
+        if path is not None and path.exists():
+            try:
+                held = _decode(path.read_bytes())
+                self._seen, self._revoked = {each.id: each for each in held.seen}, dict(held.revoked)
+            except (OSError, msgspec.MsgspecError) as error:
+                log.error("revoked tokens can't be read; other nodes tell them again", path=str(path), why=str(error))
+                set_aside_if_damaged(path, error)
+        peers.register(METHOD, self._on_revoked)
+
+    def revoked(self, id_: str) -> bool:
+        return id_ in self._revoked
+
+    def saw(self, claims: Claims) -> bool:
+        """Remember a valid token that was used; return whether it is new."""
+        if claims.id in self._seen:
+            return False
+        if len(self._seen) >= SEEN_MAX:
+            del self._seen[min(self._seen, key=lambda each: self._seen[each].expires_unix_s)]
+        self._seen[claims.id] = SeenToken(
+            claims.id, claims.name, claims.role, claims.issued_unix_s, claims.expires_unix_s
+        )
+        self._changed.set()
+        return True
+
+    def seen(self, unix_s: float) -> list[SeenToken]:
+        return [each for each in self._seen.values() if each.expires_unix_s > unix_s and each.id not in self._revoked]
+
+    async def revoke(self, id_: str, expires_unix_s: int) -> list[str]:
+        """Revoke a token on all nodes; return the live ones that did not answer, which are told later.
+
+        Raises DiskFull if it could be saved nowhere and no other node knows it: then only this agent refuses the token.
+        """
+        self._take({id_: expires_unix_s})
+        failed = await self._write()
+        told = await of_all(self._alive(), self.tell)
+        if failed and not any(told.values()):
+            raise DiskFull(
+                f"token {id_} opens nothing now, but that can't be written down ({failed}): "
+                "it is good again if this agent restarts before it can"
+            )
+        return sorted(node for node, answered in told.items() if not answered)
+
+    async def tell(self, node: str) -> bool:
+        """Exchange revoked tokens with a node; return whether it answered. If not, it is asked again while it lives."""
+        self._owed.discard(node)
+        try:
+            answer = await self._peers.call(node, METHOD, _encode(self._revoked), TELL_TIMEOUT_S)
+            self._take(_decode_revoked(answer))
+        except (PeerError, Busy, msgspec.DecodeError) as error:
+            if NO_METHOD not in str(error):
+                self._owed.add(node)
+            return False
+        return True
+
+    async def tell_again(self) -> None:
+        """Tell nodes that did not answer, until cancelled. Nodes that are gone are told when they appear again."""
+        while True:
+            await rest(RETRY_S)
+            self._owed.intersection_update(self._alive())
+            for node in tuple(self._owed):
+                await self.tell(node)
+
+    async def keep(self) -> None:
+        """Save changes until cancelled, and try again if that fails."""
+        while True:
+            await self._changed.wait()
+            self._changed = trio.Event()
+            if await self._write():
+                self._changed.set()
+                await trio.sleep(RETRY_S)
+
+    async def _on_revoked(self, _sender: str, payload: bytes) -> bytes:
+        self._take(_decode_revoked(payload))
+        return _encode(self._revoked)
+
+    def _take(self, revoked: dict[str, int]) -> None:
+        new = {id_: expires for id_, expires in revoked.items() if id_ not in self._revoked}
+        if new:
+            self._revoked |= new
+            for id_ in _soonest(self._revoked, len(self._revoked) - REVOKED_MAX):
+                del self._revoked[id_]
+            self.revision += 1
+            self._changed.set()
+
+    async def _write(self) -> str:
+        """Return why it failed, "" where it didn't."""
+        if self._path is None:
+            return ""
+        async with self._writing:
+            content = _encode(_Register(tuple(self._seen.values()), self._revoked))
+            try:
+                await trio.to_thread.run_sync(write_durably, self._path, content, 0o600)
+            except OSError as error:
+                log.error("which tokens are revoked can't be written", path=str(self._path), why=str(error))
+                return error.strerror or str(error)
+        return ""
+
+
+def _soonest(revoked: dict[str, int], count: int) -> Iterable[str]:
+    return sorted(revoked, key=revoked.__getitem__)[: max(0, count)]

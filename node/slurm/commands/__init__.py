@@ -1,0 +1,1 @@
+"""Slurm's commands, one module each, imported when it is called (`fofoca slurm install DIR` makes their links)."""

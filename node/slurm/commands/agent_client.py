@@ -1,0 +1,212 @@
+"""Asks this host's agent, as who runs the command: by the socket for local users, where there is one.
+
+One request a connection, and neither an HTTP library nor node/base/http/heads.py: importing them takes longer than the
+answer does, and scripts call these commands in loops. Elsewhere, and where a token is needed, the way is `fofoca`'s
+own.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from _socket import AF_UNIX, SOCK_STREAM, socket  # what is around it takes longer to import than an answer does
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from time import monotonic, sleep, time
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from node.base.client.http_connection import BadAnswer, Connection
+from node.base.client.json_body import encode_body
+from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError
+from node.cli.task_pages import TASKS_PER_PAGE, tasks_from
+
+if TYPE_CHECKING:
+    from node.base.client.api_client import Answer as HttpAnswer
+
+Answer = TypeVar("Answer")
+USERS_SOCKET = "/run/fofoca/api.sock"
+LAB_USERS = "FOFOCA_LAB_USERS"
+TIMEOUT_S = 60.0
+PATIENCE_S, PAUSE_S = 9.0, 0.2
+"""As long as Slurm's commands wait for their controller: an agent restarts within a second or two."""
+HOME_AWAY = "urn:fofoca:problem:node-unreachable"
+MISSING = "x-fofoca-missing"
+REPEATABLE = ("GET", "DELETE")
+ANSWER_BYTES_MAX = 256 << 20
+UNFINISHED = ("pending", "running")
+FINAL = ("succeeded", "failed", "cancelled", "lost")
+
+
+def own_name() -> str:
+    """The account that runs this command."""
+    import pwd
+
+    return pwd.getpwuid(os.geteuid()).pw_name
+
+
+def unknown_users(names: Iterable[str], jobs: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield those of the names that nobody has: no account here, and no owner of a job."""
+    import pwd
+
+    owners = {job["owner"] for job in jobs}
+    for name in names:
+        try:
+            if name not in owners and not name.isdecimal():
+                pwd.getpwnam(name)
+        except KeyError:
+            yield name
+
+
+class OutOfReach(NodeError):
+    """Nobody who could tell answers: what was asked for may be there."""
+
+
+def patiently(ask: Callable[[], Answer], method: str) -> Answer:
+    """Ask again while nobody answers who knows, as long as nothing may be done twice; OutOfReach."""
+    until_s = monotonic() + PATIENCE_S
+    while True:
+        try:
+            return ask()
+        except (AgentUnreachable, ApiProblem) as error:
+            if isinstance(error, ApiProblem) and error.type != HOME_AWAY:
+                raise
+            again = method in REPEATABLE or isinstance(error, NoAgent)
+            if not again and isinstance(error, AgentUnreachable):
+                raise
+            if not again or monotonic() > until_s:
+                raise OutOfReach(str(error)) from None
+        sleep(PAUSE_S)
+
+
+def lacking(homes: str) -> str:
+    """Say that a list may lack jobs of these homes."""
+    return f"no answer from {homes}: not all jobs submitted there are among these"
+
+
+class Agent:
+    def __init__(self) -> None:
+        self._find()
+        self.missing = ""
+        """Nodes that the last answer lacks, or the last list of jobs: it may lack theirs."""
+
+    def _find(self) -> None:
+        """An agent's socket comes and goes with it."""
+        owner, _, lab_socket = os.environ.get(LAB_USERS, "").partition(":")
+        in_lab = bool(lab_socket) and owner != str(os.geteuid())
+        self._socket = lab_socket.removeprefix("unix://") if in_lab else USERS_SOCKET
+        self._direct = in_lab or not ("FOFOCA_API" in os.environ or lab_socket or not os.path.exists(USERS_SOCKET))
+
+    def get(self, path: str, **query: object) -> Any:
+        return self.ask("GET", target(path, query))
+
+    def jobs(self, **query: object) -> list[dict[str, Any]]:
+        """Return jobs with all tasks that `listed` is to have, of which a list of jobs has so many alone.
+
+        Slurm's clients take a job that is not listed for one that ended, so the list is whole or an error.
+        """
+        listed: list[dict[str, Any]] = self.get("/v1/jobs", **{"whole": 1, **query})
+        missing = self.missing
+        if missing:
+            print(f"{os.path.basename(sys.argv[0])}: {lacking(missing)}", file=sys.stderr)
+        if any(job["asked"].get("whole_node") for job in listed):
+            sizes = self._node_sizes()
+            listed = [{**job, "node_sizes": sizes} if job["asked"].get("whole_node") else job for job in listed]
+        for job in listed:
+            if len(job["listed"]) >= TASKS_PER_PAGE:
+                last = job["listed"][-1]["index"]
+                others = tasks_from(TASKS_PER_PAGE, partial(self._job_from, job["id"]))
+                states = (*UNFINISHED, *(FINAL if query["tasks"] == "all" else ()))
+                job["listed"] += [
+                    task for task in others if task["index"] > last and task["attempt"] and task["state"] in states
+                ]
+        self.missing = missing
+        return listed
+
+    def add_expected_starts(self, jobs: Iterable[dict[str, Any]]) -> None:
+        """Tell of jobs that wait when they are expected to start, as far as the queue's leader knows."""
+        if not (waiting := {job["id"]: job for job in jobs if job["waits_for"]}):
+            return
+        try:
+            queue = self.glance("/v1/queue")
+        except (ApiProblem, AgentUnreachable):  # it is a guess, and the jobs themselves are known without it
+            return
+        for row in queue["jobs"]:
+            if row["job"] in waiting and row["start_in_s"] is not None:
+                waiting[row["job"]]["expected_start_unix_s"] = time() + row["start_in_s"]
+
+    def _node_sizes(self) -> dict[str, tuple[int, int]]:
+        """Return each node's cores and memory: what those have who have it for themselves."""
+        offered = ((node["name"], node["allocatable"]) for node in self.get("/v1/nodes"))
+        return {name: (has["cpu_milli"] // 1000, has["memory_bytes"]) for name, has in offered}
+
+    def _job_from(self, job: int, first: int) -> Any:
+        return self.get(f"/v1/jobs/{job}", first=first)
+
+    def glance(self, path: str) -> Any:
+        """Return what is there, as JSON, without patience; ApiProblem, AgentUnreachable."""
+        return json.loads(self._asked_once("GET", path, None))
+
+    def text(self, path: str) -> str:
+        return self._answer("GET", path, None).decode("utf-8", "replace")
+
+    def ask(self, method: str, target: str, body: Any = None) -> Any:
+        """Return the answer, as JSON; ApiProblem for a refusal, AgentUnreachable for none."""
+        answer = self._answer(method, target, body)
+        return json.loads(answer) if answer else None
+
+    def _answer(self, method: str, target: str, body: Any) -> bytes:
+        return patiently(lambda: self._asked_once(method, target, body), method)
+
+    def _asked_once(self, method: str, target: str, body: Any) -> bytes:
+        self._find()
+        if not self._direct:
+            answered = _by_cli(method, target, body)
+            self.missing = answered.missing
+            return answered.body
+        status, answer, self.missing = self._by_socket(method, target, b"" if body is None else encode_body(body))
+        if status >= 400:
+            problem = json.loads(answer) if answer else None
+            raise ApiProblem(status, problem if isinstance(problem, dict) else {"title": f"HTTP status {status}"})
+        return answer
+
+    def _by_socket(self, method: str, target: str, content: bytes) -> tuple[int, bytes, str]:
+        connected = socket(AF_UNIX, SOCK_STREAM)
+        connection = Connection(connected)
+        try:
+            connected.settimeout(TIMEOUT_S)
+            try:
+                connected.connect(self._socket)
+            except OSError as error:
+                raise NoAgent(self._socket, error.strerror or str(error)) from None
+            connection.request(method, target, content, {"Content-Type": "application/json"} if content else {})
+            answer = connection.answer()
+            return answer.status, answer.read(ANSWER_BYTES_MAX), answer.fields.get(MISSING, "")
+        except (OSError, BadAnswer) as error:
+            raise AgentUnreachable(self._socket, getattr(error, "strerror", None) or str(error)) from None
+        finally:
+            connection.close()
+
+
+def _by_cli(method: str, target: str, body: Any) -> HttpAnswer:
+    """Ask as `fofoca` does: by its variables, its configuration, or the lab's; tokens and TLS included."""
+    from node.cli.connect import agents
+
+    return agents().request(method, target, body)
+
+
+def target(path: str, query: dict[str, object]) -> str:
+    """Return a path with what of a query is not empty."""
+    words = [f"{name}={_quoted(str(value))}" for name, value in query.items() if value not in (None, "")]
+    return f"{path}?{'&'.join(words)}" if words else path
+
+
+def _quoted(text: str) -> str:
+    if text.isascii() and text.translate(_PLAIN).isalnum():
+        return text
+    from urllib.parse import quote  # as long in coming as all else here
+
+    return quote(text, safe=",:")
+
+
+_PLAIN = str.maketrans("", "", ",:._-")

@@ -1,0 +1,77 @@
+"""srun on the components of a heterogeneous job: `srun A : B`, `srun --het-group=0-1 A`. Each has a step of its own."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Iterator, Sequence
+
+from node.base.notation.job_components import VARIABLE, of_component
+from node.base.notation.task_ranges import parse_ranges
+from node.slurm.commands.step import PASSED_ON
+from node.slurm.option_parser import OptionError, Parsed
+from node.slurm.sbatch_options import SRUN
+from node.slurm.steps import PROGRAM, kills_on_bad_exit
+
+GROUP = ("--het-group", "--pack-group")
+
+
+def run_on_components(arguments: Sequence[str], parsed: Parsed) -> int | None:
+    """Return the highest exit code of the steps; None where it is one, on the nodes that our variables name now."""
+    if VARIABLE not in os.environ or not (":" in parsed.words or "het-group" in parsed):
+        return None
+    runs = list(_runs(arguments))
+    if len(runs) > 1:
+        return _together([[PROGRAM, f"{GROUP[0]}={place}", *words] for place, words in runs], kills_on_bad_exit(parsed))
+    try:
+        os.environ.update(of_component(os.environ, runs[0][0]))
+    except KeyError:
+        raise OptionError(f"error: Attempt to run a job step with het group value of {runs[0][0]}") from None
+    return None
+
+
+def _runs(arguments: Sequence[str]) -> Iterator[tuple[int, list[str]]]:
+    """Yield each component that is to run something, by its place, and what: the first command is the first one's."""
+    groups: list[list[str]] = [[]]
+    for word in arguments:
+        if word == ":":
+            groups.append([])
+        else:
+            groups[-1].append(word)
+    for own, words in enumerate(groups):
+        named = SRUN.parse(words).get("het-group", str(own))
+        for first, last in parse_ranges(named, "het-group"):
+            yield from ((place, list(_without_group(words))) for place in range(first, last + 1))
+
+
+def _without_group(words: Sequence[str]) -> Iterator[str]:
+    is_value = False
+    for word in words:
+        if not is_value and not word.startswith(GROUP):
+            yield word
+        is_value = word in GROUP
+
+
+def _together(commands: Sequence[Sequence[str]], ends_all: bool) -> int:
+    """Run them at once. What a terminal sends reaches them without us; input is the first one's."""
+    running: dict[int, subprocess.Popen[bytes]] = {}
+    for command in commands:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL if running else None)
+        running[process.pid] = process
+
+    def pass_on(number: int, _frame: object) -> None:
+        for process in list(running.values()):
+            process.send_signal(number)
+
+    for number in PASSED_ON:
+        signal.signal(number, signal.SIG_IGN if number == signal.SIGINT else pass_on)
+    highest = 0
+    while running:
+        pid, status = os.wait()
+        code = os.waitstatus_to_exitcode(status)
+        highest = max(highest, code if code >= 0 else 128 - code)
+        running.pop(pid).returncode = code
+        if code and ends_all:
+            pass_on(signal.SIGTERM, None)
+    return highest

@@ -1,0 +1,45 @@
+"""Empties the files that a step's tasks write, once: on several nodes each would cut off what the others wrote."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+
+from node.base.errors import NodeError
+from node.slurm.option_parser import Parsed
+from node.slurm.steps import StepRequest
+
+NO_FILES = ("", "all", "none")
+
+
+def emptied(
+    parsed: Parsed, request: StepRequest, step: int, names: Sequence[str], variables: Mapping[str, str], folder: str
+) -> None:
+    """Have all tasks append; `names`: the step's nodes, `variables`: its job's. NodeError."""
+    patterns = [parsed.get(name) for name in ("output", "error")]
+    patterns = [each for each in patterns if each not in NO_FILES and not each.isdecimal()]
+    mode = parsed.get("open-mode") or variables.get("SLURM_OPEN_MODE", "")
+    if not patterns or mode.startswith("a"):
+        return
+    from scheduler.model.spec.script import file_name  # most steps have no files of their own
+
+    job = variables.get("SLURM_JOB_ID", "0")
+    values = {
+        "j": job, "J": f"{job}.{step}", "A": variables.get("SLURM_ARRAY_JOB_ID", job), "s": str(step),
+        "a": variables.get("SLURM_ARRAY_TASK_ID", "4294967294"), "u": variables.get("USER", ""),
+        "x": variables.get("SLURM_JOB_NAME", ""),
+    }  # fmt: skip
+    folder = parsed.get("chdir", folder)
+    tasks = [(rank, place) for place, ranks in enumerate(request.ranks) for rank in ranks]
+    files = {
+        os.path.join(folder, file_name(pattern, {**values, "t": str(rank), "n": str(place), "N": names[place]}))
+        for pattern in patterns
+        for rank, place in tasks
+    }
+    for path in files:
+        try:
+            with open(path, "wb"):
+                pass
+        except OSError as error:
+            raise NodeError(f"Could not open stdout file {path}: {error.strerror}") from None
+    parsed.values["open-mode"] = "append"

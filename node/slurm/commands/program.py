@@ -1,0 +1,146 @@
+"""The one small program behind Slurm's commands: the name it is called by says which.
+
+Errors are told in the words and with the exit codes that tools know from there.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from typing import NoReturn
+
+from node.base.errors import InvalidValue, NodeError
+from node.base.host.slurm_commands import SLURM_COMMANDS as COMMANDS
+from node.base.terminal.encoding import print_any_text
+from node.base.terminal.streams import EscapedOutput
+from node.slurm.commands.agent_client import OutOfReach
+from node.slurm.option_parser import HelpAsked, OptionError
+
+VERSION = "slurm 23.11.4"
+"""The version whose options and formats the commands speak; tools read it."""
+
+BAD_OPTION = 255
+NO_CONTROLLER = "Unable to contact slurm controller (connect failure)"
+"""By these words clients tell an outage from a job that is gone."""
+AWAY = {
+    "squeue": "slurm_load_jobs error", "scontrol": "slurm_load_jobs error", "sinfo": "slurm_load_partitions",
+    "sbatch": "sbatch: error: Batch job submission failed", "srun": "srun: error: Unable to allocate resources",
+    "salloc": "salloc: error: Job submit/allocate failed", "sprio": "Couldn't get priority factors from controller",
+    "scancel": "scancel: error: Kill job error",
+}  # fmt: skip
+"""What each says before them, as it was heard of Slurm 22.05."""
+
+Command = Callable[[Sequence[str]], int]
+
+
+def main() -> NoReturn:
+    """Run the command that this program is called as, or its first argument names, and end.
+
+    At once: taking Python apart costs as much as a command's own work does.
+    """
+    name, arguments = os.path.basename(sys.argv[0]), sys.argv[1:]
+    if name not in COMMANDS and arguments:
+        name, *arguments = arguments
+    _restore_locale()
+    code = run(name, arguments)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
+
+
+def _restore_locale() -> None:
+    """Python sets LC_CTYPE where no locale is set (PEP 538); jobs are to have the variables of who calls."""
+    if os.environ.get("LC_CTYPE") != "C.UTF-8":
+        return
+    with open("/proc/self/environ", "rb") as file:
+        given = [each for each in file.read().split(b"\0") if each.startswith(b"LC_CTYPE=")]
+    del os.environ["LC_CTYPE"]
+    if given:
+        os.environb[b"LC_CTYPE"] = given[0].partition(b"=")[2]
+
+
+def run(name: str, arguments: Sequence[str]) -> int:
+    """Run one command; return its exit code."""
+    print_any_text()
+    with EscapedOutput():
+        return _run(name, arguments)
+
+
+def _run(name: str, arguments: Sequence[str]) -> int:
+    if name not in COMMANDS:
+        print(f"fofoca: {name} is none of Slurm's commands here: {', '.join(COMMANDS)}", file=sys.stderr)
+        return 2
+    if arguments[:1] in (["--version"], ["-V"]):
+        print(VERSION)
+        return 0
+    if arguments[:1] in (["--help"], ["--usage"]):
+        print(_help(name, arguments[0][2:]))
+        return 0
+    try:
+        code = _command(name)(arguments)
+        sys.stdout.flush()
+    except HelpAsked as asked:
+        print(VERSION if str(asked) == "version" else _help(name, str(asked)))
+        return 0
+    except OutOfReach as error:
+        print(f"{AWAY.get(name, f'{name}: error')}: {NO_CONTROLLER}\n{name}: {error}", file=sys.stderr)
+        return 1
+    except OptionError as error:
+        print("\n".join(f"{name}: {line}" for line in str(error).splitlines()), file=sys.stderr)
+        if str(error).startswith(("unrecognized", "option", "invalid option")):
+            print(f'Try "{name} --help" for more information', file=sys.stderr)
+            return BAD_OPTION if name in ("srun", "salloc") else 1
+        return 1
+    except InvalidValue as error:
+        return _not_understood(name, error)
+    except NodeError as error:
+        print("\n".join(f"{name}: error: {line}" for line in str(error).splitlines()), file=sys.stderr)
+        return 1
+    except BrokenPipeError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        return 0
+    except KeyboardInterrupt:
+        return 130
+    return code
+
+
+def _not_understood(name: str, error: InvalidValue) -> int:
+    """Tell of a value that means nothing: what is wrong, and of an option to submit with also what is said there."""
+    told, code = str(error), 1
+    if name in ("sbatch", "srun", "salloc"):
+        from node.slurm.submission_messages import not_understood
+
+        sentence, code = not_understood(error)
+        told = f"{told}\n{sentence}"
+    print("\n".join(f"{name}: error: {line}" for line in told.splitlines()), file=sys.stderr)
+    return code
+
+
+WORDS = {
+    "sbatch": "executable [args...]", "srun": "executable [args...]", "salloc": "[command [args...]]",
+    "scancel": "[job_id[_array_id][.step_id]]", "scontrol": "[command]", "sacctmgr": "[command]", "seff": "job_id",
+    "sbcast": "source destination", "sreport": "report", "scrontab": "[file]",
+}  # fmt: skip
+"""What stands behind a command's options."""
+
+
+def _help(name: str, asked: str) -> str:
+    from importlib import import_module
+
+    from node.slurm import sbatch_options as options
+
+    tables = {"sbatch": options.SBATCH, "srun": options.SRUN, "salloc": options.SALLOC}
+    module = import_module(f"node.slurm.commands.{name}")
+    table = tables.get(name) or module.OPTIONS
+    words = WORDS.get(name, "")
+    if asked == "usage":
+        return f"Usage: {name} {table.brief()} {words}".rstrip()
+    return f"Usage: {name} [OPTIONS] {words}".rstrip() + f"\n\n{table.described()}{getattr(module, 'MORE_HELP', '')}"
+
+
+def _command(name: str) -> Command:
+    from importlib import import_module
+
+    command: Command = import_module(f"node.slurm.commands.{name}").main
+    return command

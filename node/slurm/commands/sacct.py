@@ -1,0 +1,198 @@
+"""sacct: what jobs asked for, what became of them, and what they used, as long as their homes remember them."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import Any
+
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.task_ranges import parse_job
+from node.base.notation.timestamps import read_moment
+from node.base.terminal.streams import print_file, verbatim
+from node.slurm.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, Record, Steps, fields, records
+from node.slurm.columns import record_table
+from node.slurm.commands.agent_client import Agent, own_name
+from node.slurm.job_columns import group_name
+from node.slurm.job_selection import by_jobs, filters, is_kept, is_meant
+from node.slurm.jobs import Line, read_states
+from node.slurm.option_parser import OptionError, Parsed, table_of
+from scheduler.model.ranges import Ranges
+
+OPTIONS = table_of(
+    values="accounts/A array-jobs clusters/M constraints/C delimiter endtime/E file/f flags/F format/o gid/g group "
+    "jobs/j name ncpus/I nnodes/i nodelist/N partition/r qos/q reason/R starttime/S state/s timelimit-max/K "
+    "timelimit-min/k uid units user/u wckeys/W",
+    flags="allclusters/L allocations/X allusers/a brief/b completion/c duplicates/D helpformat/e long/l noheader/n "
+    "noconvert parsable/p parsable2/P truncate/T verbose/v expand-patterns env-vars batch-script/B use-local-uid "
+    "federation local array help/h usage",
+    optional="json yaml",
+)
+NOT_ELIGIBLE = ("JobHeld", "BeginTime", "Dependency")
+"""Why a job is none of those that could start."""
+JOBS_ASKED_MAX = 200
+"""For their steps, by one command."""
+_STEP = re.compile(r"(.*?)(?:\.(\w+))?")
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Print the records."""
+    parsed = OPTIONS.parse(arguments, anywhere=True)
+    if parsed.words:
+        raise OptionError(f"error: Invalid argument: {parsed.words[0]}")
+    if "helpformat" in parsed:
+        return print_fields()
+    shown = list(_found(parsed))
+    if "batch-script" in parsed:
+        return _print_scripts({record.line.job["id"] for record in shown})
+    if "json" in parsed or "yaml" in parsed:
+        from node.slurm.documents import jobs_document
+
+        print(jobs_document([record.line for record in shown if not record.step]))
+        return 0
+    named = parsed.lists.get("format") or [os.environ.get("SACCT_FORMAT", "")]
+    usual = BRIEF if "brief" in parsed else LONG if "long" in parsed else DEFAULT
+    unit = parsed.get("units").upper()
+    if unit not in ("", *UNITS):
+        raise OptionError(f"error: Invalid units type {parsed.get('units')!r}; one of {', '.join(UNITS)}")
+    columns = fields(",".join(named) or usual, unit)
+    for text in record_table(columns, shown, parsed):
+        print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
+    return 0
+
+
+def print_fields() -> int:
+    """List what records may show (`--helpformat`)."""
+    names = [column.header for column, _ in COLUMNS.values()]
+    for start in range(0, len(names), 4):
+        print("".join(f"{name:<20}" for name in names[start : start + 4]).rstrip())
+    return 0
+
+
+def _print_scripts(jobs: Iterable[int]) -> int:
+    """Print the scripts of jobs (`-B`)."""
+    for job in sorted(jobs):
+        title = f"Batch Script for {job}"
+        print_file(f"{title}\n{'-' * 80}\n{Agent().text(f'/v1/jobs/{job}/script')}\n")
+    return 0
+
+
+def _found(parsed: Parsed) -> Iterable[Record]:
+    wanted = [_wanted(word) for word in parsed.each("jobs")]
+    query: dict[str, object] = {"tasks": "all"}
+    if wanted:
+        query["ids"] = ",".join(str(job) for job, _, _ in wanted)
+    now_s = time.time()
+    today = datetime.now().replace(hour=0, minute=0, second=0, microsecond=0).timestamp()
+    since_s = _moment(parsed, "starttime", 0.0 if wanted else now_s if "state" in parsed else today)
+    at_once = "state" in parsed and "starttime" in parsed  # as there: who was in that state just then
+    until_s = _moment(parsed, "endtime", since_s if at_once else now_s + 1)
+    if since_s:
+        query["active_since"] = int(since_s)
+    agent = Agent()
+    needs_steps = "allocations" not in parsed or "derived" in ",".join(parsed.lists.get("format", ())).lower()
+    steps_of = steps_asked(agent) if needs_steps else None
+    jobs = agent.jobs(**query)
+    named = by_jobs(jobs, [(job, ranges) for job, ranges, _ in wanted])
+    wanted = [(*each, step) for each, (_, _, step) in zip(named, wanted, strict=True)]
+    given = filters(parsed)
+    if "user uid" not in given and not wanted and "allusers" not in parsed and os.geteuid():
+        given["user uid"] = [own_name()]
+    for record in records(jobs, steps_of):
+        if "allocations" in parsed and record.step:
+            continue
+        if (
+            record.line.job["submitted_unix_s"] <= until_s
+            and is_kept(record.line, given, ())
+            and _keeps(parsed, wanted, record)
+            and _was_in_state(parsed, record.line, since_s, until_s)
+        ):
+            yield record
+
+
+def _was_in_state(parsed: Parsed, line: Line, since_s: float, until_s: float) -> bool:
+    """Whether it was in one of the states at any time between; OptionError. Who ran then is RUNNING, ended or not."""
+    try:
+        states = read_states(parsed.each("state"))
+    except ValueError as error:
+        raise OptionError(f"fatal: unrecognized job state value: {error}") from None
+    ran = bool(line.start_unix_s) and line.start_unix_s <= until_s and (line.end_unix_s or until_s) >= since_s
+    waited = (line.start_unix_s or line.end_unix_s or until_s) >= since_s
+    return (
+        not states
+        or (line.state in states and line.end_unix_s > 0 and since_s <= line.end_unix_s <= until_s)
+        or ("RUNNING" in states and ran)
+        or ("PENDING" in states and waited and not line.reason.startswith(NOT_ELIGIBLE))
+    )
+
+
+def _moment(parsed: Parsed, option: str, otherwise: float) -> float:
+    if option not in parsed:
+        return otherwise
+    return read_moment(parsed.get(option), option, time.time(), past=True)
+
+
+def steps_asked(agent: Agent) -> Steps:
+    """Ask for the steps of jobs that have any; of very many the first ones."""
+    left = JOBS_ASKED_MAX
+
+    def steps_of(job: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+        nonlocal left
+        if not left or not job["asked"].get("directory") or not job.get("started_unix_s"):
+            return ()
+        left -= 1
+        try:
+            steps: Sequence[Mapping[str, Any]] = agent.glance(f"/v1/jobs/{job['id']}/steps")
+        except ApiProblem as problem:
+            if problem.status != 404:
+                print(f"sacct: the steps of job {job['id']} are not known now: {problem}", file=sys.stderr)
+            return ()
+        if agent.missing:
+            print(f"sacct: no answer from {agent.missing}: not all steps of job {job['id']} are here", file=sys.stderr)
+        return steps
+
+    return steps_of
+
+
+def _wanted(word: str) -> tuple[int, Ranges, str]:
+    """`7`, `7_3`, `7_3.batch`, `7.0`: the job, its elements, the step."""
+    match = _STEP.fullmatch(word)
+    job, step = (match[1], match[2] or "") if match else (word, "")
+    try:
+        return *parse_job(job), step
+    except InvalidValue:
+        raise OptionError(f"fatal: Bad job/step specified: {word}") from None
+
+
+def _keeps(parsed: Parsed, wanted: Sequence[tuple[int, Ranges, str]], record: Record) -> bool:
+    line = record.line
+    return (
+        _within(parsed.get("nnodes"), line.node_count)
+        and _within(parsed.get("ncpus"), line.cpus)
+        and _has_group(parsed.each("group") + parsed.each("gid"), line.asked.get("gid") or 0)
+        and (not wanted or any(_means(each, record) for each in wanted))
+    )
+
+
+def _within(asked: str, count: int) -> bool:
+    """Whether a number is the one that is asked for, or in its range: `4`, `2-8`."""
+    first, _, last = asked.partition("-")
+    if not asked:
+        return True
+    if not first.isdecimal() or not (last or first).isdecimal():
+        raise OptionError(f"error: Invalid number or range: {asked}")
+    return int(first) <= count <= int(last or first)
+
+
+def _has_group(groups: Sequence[str], gid: int) -> bool:
+    return not groups or str(gid) in groups or group_name(gid) in groups
+
+
+def _means(wanted: tuple[int, Ranges, str], record: Record) -> bool:
+    job, ranges, step = wanted
+    tried = not ranges or record.line.index is not None  # who asks for an element gets no line of those that wait
+    return tried and step in ("", record.step) and is_meant(record.line, job, ranges)

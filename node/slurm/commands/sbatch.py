@@ -1,0 +1,128 @@
+"""sbatch: submit a batch script."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from itertools import zip_longest
+from typing import Any
+
+from node.base.errors import NodeError
+from node.base.host.login_environment import login_environment
+from node.cli.task_pages import with_all_tasks
+from node.cli.umask import own_umask
+from node.slurm.commands.agent_client import Agent
+from node.slurm.commands.submission import on_enough_nodes, submit, submit_line
+from node.slurm.directives import SCRIPT_BYTES_MAX, check_script, script_components
+from node.slurm.host_files import with_hosts_of_files
+from node.slurm.job_id_ports import port_doubt
+from node.slurm.option_parser import HelpAsked, OptionError, Parsed, refuse
+from node.slurm.request import Submission, doubts, job_body
+from node.slurm.sbatch_options import SBATCH, from_environment
+from node.slurm.submission_messages import BATCH_FAILED, expected_start
+
+BAD_OPTION = 255
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Submit, and print the id as tools read it."""
+    try:
+        given = _components(arguments)
+        parsed = given[0]
+        text = _text(parsed)
+        lines = script_components(text)
+    except HelpAsked:
+        raise
+    except OptionError as error:
+        print(f"sbatch: {error}", file=sys.stderr)
+        print('Try "sbatch --help" for more information', file=sys.stderr)
+        return BAD_OPTION
+    told = [line for each in (*given, *lines) for line in refuse(each, SBATCH)]
+    usual = from_environment("SBATCH", SBATCH, os.environ)
+    options, *others = (
+        with_hosts_of_files({**(of_script or Parsed()).values, **usual, **(typed or Parsed()).values})
+        for of_script, typed in zip_longest(lines, given)
+    )
+    if "verbose" in options:
+        print("\n".join(f"sbatch: {each}" for each in told), file=sys.stderr)
+    submission = _submission(text, parsed.words, options)
+    for doubt in doubts(options, submission.directory):
+        print(f"sbatch: {doubt}", file=sys.stderr)
+    has_own_ports = "exclusive" in options or options.get("network") in ("bridge", "none")
+    if not has_own_ports and (doubt := port_doubt(text)):
+        print(f"sbatch: {doubt}", file=sys.stderr)
+    if others:
+        return _submit(job_body(options, submission, others), options)
+    return on_enough_nodes(Agent().ask, options, lambda chosen: _submit(job_body(chosen, submission), chosen))
+
+
+def _components(arguments: Sequence[str]) -> list[Parsed]:
+    """The options of each of a job's components, which have a colon between them; the script is the first one's."""
+    components = [SBATCH.parse(arguments)]
+    while components[-1].words[:1] == [":"]:
+        components.append(SBATCH.parse(components[-1].words[1:]))
+    components[0].words = components[-1].words
+    return components
+
+
+def _text(parsed: Parsed) -> str:
+    """The script: a command that is wrapped in one, a file, or standard input."""
+    if "wrap" not in parsed:
+        return _read(parsed.words[:1])
+    if parsed.words:
+        raise NodeError("Script arguments not permitted with --wrap option")
+    return f"#!/bin/sh\n# This script was created by sbatch --wrap.\n\n{parsed.get('wrap')}\n"
+
+
+def _read(words: Sequence[str]) -> str:
+    """Read the script that is named, or standard input."""
+    try:
+        if words and words[0] != "-":
+            with open(words[0], "rb") as file:
+                return check_script(file.read(SCRIPT_BYTES_MAX + 1))
+        return check_script(sys.stdin.buffer.read(SCRIPT_BYTES_MAX + 1))
+    except OptionError as error:
+        raise NodeError(str(error)) from None
+    except OSError as error:
+        raise NodeError(f"Unable to open file {words[0]}: {error.strerror}") from None
+
+
+def _submission(text: str, words: Sequence[str], options: Mapping[str, str]) -> Submission:
+    name = os.path.basename(words[0]) if words and words[0] not in ("-", "/dev/stdin") else "sbatch"
+    return Submission(
+        text=text,
+        file=os.path.abspath(words[0]) if name != "sbatch" else "",
+        name="wrap" if "wrap" in options else name,
+        arguments=tuple(words[1:]),
+        directory=os.getcwd(),
+        umask=own_umask(),
+        environment=dict(os.environ),
+        login=login_environment,
+        line=submit_line(),
+    )
+
+
+def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
+    agent = Agent()
+    if "test-only" in options:
+        forecast = agent.ask("POST", "/v1/jobs?test_only=1", body)
+        print(f"sbatch: {expected_start(body, forecast)}", file=sys.stderr)
+        return 0
+    job = submit(agent.ask, body, BATCH_FAILED)
+    if "parsable" in options:
+        print(job)
+    elif "quiet" not in options:
+        print(f"Submitted batch job {job}")
+    if "wait" not in options:
+        return 0
+    sys.stdout.flush()
+    from node.cli import connect
+    from node.cli.commands.wait import wait_for
+
+    now = wait_for(connect.agents(), job, None, known=True) or {}
+    if now["state"] == "succeeded":
+        return 0
+    now = with_all_tasks(now, lambda first: agent.get(f"/v1/jobs/{job}", first=first))
+    codes = [task["exit_code"] or int(task["state"] != "succeeded") for task in now["tasks"]]
+    return max(codes, default=1)

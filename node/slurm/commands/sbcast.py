@@ -1,0 +1,53 @@
+"""sbcast: copy a file to the same place on all nodes of a job, for programs and data that their own disks should have.
+
+A step carries it, one task a node, as its standard input.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Sequence
+
+from node.slurm.commands.srun import main as srun
+from node.slurm.option_parser import OptionError, table_of
+
+OPTIONS = table_of(
+    values="jobid/j fanout/F size/s timeout/t exclude",
+    flags="force/f preserve/p verbose/v help usage version/V",
+    optional="compress/C",
+)
+ARRIVES = r"""
+to=$1
+[ -d "$to" ] && to=${to%/}/$2
+if [ -e "$to" ] && [ -z "$5" ]; then echo "sbcast: error: $(hostname): $to: File exists" >&2; exit 1; fi
+part=$to.sbcast-$$
+cat >"$part" && chmod "$3" "$part" && { [ -z "$4" ] || touch -d "@$4" "$part"; } && mv -f "$part" "$to" && exit
+rm -f "$part"
+exit 1
+"""
+"""$1: where to; $2: the file's name; $3: its mode; $4: its time, if that is kept; $5: whether one there is replaced."""
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Copy the file; the highest exit code of all nodes."""
+    parsed = OPTIONS.parse(arguments)
+    if len(parsed.words) != 2:
+        raise OptionError(f"error: Need two file names, have {len(parsed.words)} names")
+    source, target = parsed.words
+    job = parsed.get("jobid").partition(".")[0] or os.environ.get("SLURM_JOB_ID", "")
+    if not job:
+        raise OptionError("error: Need a job id to run this command.  Run from within a Slurm job, or use --jobid")
+    try:
+        descriptor = os.open(source, os.O_RDONLY)
+        facts = os.fstat(descriptor)
+    except OSError as error:
+        raise OptionError(f"error: Can't open `{source}`: {error.strerror}") from None
+    if not stat.S_ISREG(facts.st_mode):
+        raise OptionError(f"error: Can't copy `{source}`: it is no plain file")
+    os.dup2(descriptor, 0)
+    kept = str(facts.st_mtime) if "preserve" in parsed else ""
+    mode = f"{stat.S_IMODE(facts.st_mode) & 0o777:o}"
+    told = (target, os.path.basename(source), mode, kept, "yes" if "force" in parsed else "")
+    step = ("--overlap", "--ntasks-per-node=1", f"--jobid={job}", "--job-name=sbcast")
+    return srun([*step, "sh", "-c", ARRIVES, "sbcast", *told])

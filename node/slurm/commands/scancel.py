@@ -1,0 +1,166 @@
+"""scancel: end jobs, elements of arrays, or send them a signal."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.task_ranges import format_ranges, parse_job
+from node.slurm.commands.agent_client import Agent, own_name, unknown_users
+from node.slurm.job_selection import by_jobs, filters, is_kept
+from node.slurm.jobs import UNFINISHED, lines, read_states
+from node.slurm.option_parser import OptionError, Parsed, table_of
+from node.slurm.steps import PROGRAM
+from node.slurm.syntax import parse_signal
+from scheduler.model.ranges import Ranges, common, joined
+
+OPTIONS = table_of(
+    values="account/A jobname/n name clusters/M partition/p qos/q reservation/R signal/s state/t user/u "
+    "nodelist/w wckey",
+    flags="batch/b full/f hurry/H interactive/i quiet/Q verbose/v ctld cron/c me help usage",
+)
+_STEP = re.compile(r"(\d{1,19})(?:_(\d{1,10}))?\.(\d{1,9})", re.ASCII)
+STARTS_S, LOOK_S = 5.0, 0.1
+FILTERS = ("account", "jobname", "name", "partition", "reservation", "state", "user", "nodelist", "me", "qos", "wckey")
+
+
+def main(arguments: Sequence[str]) -> int:
+    """End what is named, or what the filters leave; an id that nobody knows is no error, as there."""
+    parsed = OPTIONS.parse(arguments, anywhere=True)
+    if not _is_signal(parsed.get("signal") or "TERM"):
+        print(f"Unknown job signal: {parsed.get('signal')}", file=sys.stderr)
+        return 1
+    filtered = any(name in parsed for name in FILTERS)
+    if not parsed.words and not filtered:
+        print("scancel: error: No job identification provided", file=sys.stderr)
+        return 1
+    code, agent = 0, Agent()
+    if not filtered:
+        for word in parsed.words:
+            step = _STEP.fullmatch(word)
+            code |= _end_step(parsed, step) if step is not None else _end(agent, parsed, *_job(word))
+        return code
+    ids = [_job(word) for word in parsed.words]
+    query = {"state": "pending,running", "tasks": "live"}
+    if ids:
+        query["ids"] = ",".join(str(job) for job, _ in ids)
+    jobs = agent.jobs(**query, whole=0)
+    code = int(bool(agent.missing))  # what may run there is not ended
+    if name := next(unknown_users(parsed.each("user"), jobs), ""):
+        raise OptionError(f"error: Invalid user name: {name}")
+    ids, given, in_states = by_jobs(jobs, ids), filters(parsed, empty_counts=True), _states(parsed)
+    if "me" in parsed:
+        given["user uid"] = [own_name()]
+    for job in jobs:
+        chosen_lines = [line for line in lines(job) if line.state in in_states and is_kept(line, given, ids)]
+        if chosen_lines:
+            whole = len(chosen_lines) == len(list(lines(job)))
+            chosen = () if whole else joined(*(line.elements for line in chosen_lines))
+            named = joined(*(ranges for each, ranges in ids if each == job["id"]))
+            code |= _end(agent, parsed, job["id"], common(chosen, named) if chosen and named else chosen or named)
+    return code
+
+
+def _is_signal(name: str) -> bool:
+    try:
+        parse_signal(name)
+    except InvalidValue:
+        return False
+    return True
+
+
+def _end_step(parsed: Parsed, step: re.Match[str]) -> int:
+    """`7.0`, `7_3.0`: signal the `srun` that runs it, which passes it on."""
+    from node.cli.connect import agents
+    from node.cli.exec_session import ExecSession
+
+    words = [PROGRAM, "--signal", step[3], str(parse_signal(parsed.get("signal", "TERM")))]
+    job, tasks = parse_job(step[0].rpartition(".")[0])
+    try:
+        session = ExecSession(agents(), job, {"argv": words, "task": tasks[0][0] if tasks else 0})
+        session.end_input()
+        code = [ended for _, _, ended in session.output()][-1]
+    except ApiProblem as problem:
+        return _failed(parsed, job, problem)
+    if code and "quiet" not in parsed:
+        print(f"scancel: error: Kill job error on job step id {step[0]}: Invalid job id specified", file=sys.stderr)
+    return 0
+
+
+def _job(word: str) -> tuple[int, Ranges]:
+    """Return a job and the elements that are meant, () for all."""
+    try:
+        return parse_job(word)
+    except InvalidValue:
+        raise OptionError(f"error: Invalid job id {word}") from None
+
+
+def _states(parsed: Parsed) -> frozenset[str]:
+    try:
+        return read_states(parsed.each("state")) or frozenset(UNFINISHED)
+    except ValueError as error:
+        raise OptionError(f"error: Invalid job state specified: {error}") from None
+
+
+def _end(agent: Agent, parsed: Parsed, job: int, tasks: Ranges = ()) -> int:
+    """End a job or tasks of it, or signal them; return what it means for the exit code."""
+    if "interactive" in parsed and not _confirmed(job):
+        return 0
+    name = parsed.get("signal") or os.environ.get("SCANCEL_SIGNAL", "")
+    path = f"/v1/jobs/{job}" + (f".{format_ranges(tasks)}" if tasks else "")
+    try:
+        if name and name.upper().removeprefix("SIG") not in ("KILL", "9"):
+            whom = "all" if "full" in parsed else "script" if "batch" in parsed else "steps"
+            body: dict[str, Any] = {"signal": name, "whom": whom}
+            _signal(agent, job, f"{path}/signal", body)
+        else:
+            agent.ask("DELETE", path)
+    except ApiProblem as problem:
+        return _failed(parsed, job, problem)
+    if "verbose" in parsed:
+        print(f"scancel: {'Signal ' + name + ' to' if name else 'Terminating'} job {job}", file=sys.stderr)
+    return 0
+
+
+def _signal(agent: Agent, job: int, path: str, body: dict[str, Any]) -> None:
+    """A job that is just being started gets its signal once it runs, as there."""
+    until_s = time.monotonic() + STARTS_S
+    while True:
+        try:
+            agent.ask("POST", path, body)
+        except ApiProblem as problem:
+            if problem.status != 409 or time.monotonic() > until_s or not _is_starting(agent, job):
+                raise
+            time.sleep(LOOK_S)
+        else:
+            return
+
+
+def _is_starting(agent: Agent, job: int) -> bool:
+    return any(each["state"] == "pending" and not each["waits_for"] for each in agent.jobs(tasks="live", ids=job))
+
+
+def _failed(parsed: Parsed, job: int, problem: ApiProblem) -> int:
+    if problem.status == 404:
+        if "quiet" not in parsed:
+            print(f"scancel: error: Kill job error on job id {job}: Invalid job id specified", file=sys.stderr)
+        return 0
+    if problem.status == 409:
+        if "verbose" in parsed:
+            print(
+                f"scancel: error: Kill job error on job id {job}: Job/step already completing or completed",
+                file=sys.stderr,
+            )
+        return 0
+    print(f"scancel: error: Kill job error on job id {job}: {problem}", file=sys.stderr)
+    return 1
+
+
+def _confirmed(job: int) -> bool:
+    print(f"Cancel job_id={job} [y/n]? ", end="", flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -1,0 +1,258 @@
+"""scontrol: show everything in full, and steer jobs, nodes and partitions."""
+
+from __future__ import annotations
+
+import re
+import signal
+import sys
+from collections.abc import Callable, Mapping, Sequence
+
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.host_lists import expand_hosts
+from node.base.notation.task_ranges import format_ranges, parse_job
+from node.base.terminal.streams import print_file
+from node.slurm import job_changes
+from node.slurm.commands.agent_client import Agent, target
+from node.slurm.commands.scontrol_show import show
+from node.slurm.job_selection import by_jobs, is_meant
+from node.slurm.jobs import lines
+from node.slurm.option_parser import OptionError, table_of
+from node.slurm.syntax import parse_time
+from scheduler.model.ranges import Ranges, has
+
+OPTIONS = table_of(
+    values="clusters/M uid/u",
+    flags="all/a details/d future/F help/h hide local oneliner/o quiet/Q sibling verbose/v federation",
+    optional="json yaml",
+)
+
+
+INVALID_JOB = "Invalid job id specified"
+NODE_FIELDS = ("State", "Reason")
+MORE_HELP = """
+
+Valid <COMMAND> values are:
+  show <ENTITY> [<ID>]                    job, step, node, partition, reservation, license, config, hostnames, hostlist
+  hold, release, requeue, requeuehold, suspend, resume <JOB_LIST>
+  update <SPECIFICATIONS>                 JobId=, NodeName= or PartitionName=, and what is to be
+  wait_job <JOB>
+  write batch_script <JOB> [<FILE>]
+  ping, reconfigure, version
+"""
+
+
+def main(arguments: Sequence[str]) -> int:
+    parsed = OPTIONS.parse(arguments, anywhere=True)
+    if not parsed.words:
+        raise OptionError("error: give a command, such as `show job 1001`; there is no prompt here")
+    verb, *words = parsed.words
+    orders: dict[str, Callable[[list[str]], int]] = {
+        "show": lambda words: show(
+            words, one_line="oneliner" in parsed, as_json="json" in parsed, details="details" in parsed
+        ),
+        "hold": lambda words: _each_job(words, "hold"),
+        "uhold": lambda words: _each_job(words, "hold"),
+        "release": lambda words: _each_job(words, "release"),
+        "requeue": lambda words: _each_job(words, "requeue"),
+        "requeuehold": lambda words: _each_job(words, "hold") or _each_job(words, "requeue"),
+        "suspend": lambda words: _each_job(words, "freeze"),
+        "resume": lambda words: _each_job(words, "thaw"),
+        "wait_job": _wait,
+        "update": _update,
+        "ping": lambda _: _ping("json" in parsed),
+        "write": _write,
+        "reconfigure": lambda _: 0,  # settings hold at once
+        "version": lambda _: bool(print("slurm 23.11.4")),
+    }
+    matching = [name for name in orders if name == verb.lower()] or [n for n in orders if n.startswith(verb.lower())]
+    if len(matching) != 1:
+        print(f"invalid keyword: {verb}", file=sys.stderr)
+        return 1
+    return orders[matching[0]](words)
+
+
+def _listed(words: Sequence[str]) -> list[str]:
+    """Return the jobs of lists such as `1001,2001_[1,3]`."""
+    return re.findall(r"(?:[^, \[]|\[[^\]]*\]?)+", " ".join(words))
+
+
+def _each_job(words: Sequence[str], order: str) -> int:
+    """Carry out an order for every job named; `requeue` answers before the job is stopped, as a job may ask itself."""
+    code = 0
+    for word in _listed(words):
+        try:
+            job, ranges = parse_job(word.partition("=")[2] or word)
+        except InvalidValue:
+            print(f"{INVALID_JOB} for job {word}", file=sys.stderr)
+            return 1
+        tasks = f".{format_ranges(ranges)}" if ranges else ""
+        if order == "requeue":  # a job that asks for itself is told to end before its own call has returned
+            for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+                signal.signal(each, signal.SIG_IGN)
+        try:
+            if order in ("freeze", "thaw"):
+                _set_frozen(Agent(), job, ranges, order)
+            else:
+                Agent().ask("POST", f"/v1/jobs/{job}{tasks}/{order}")
+        except ApiProblem as problem:
+            print(f"{INVALID_JOB if problem.status == 404 else problem} for job {word}", file=sys.stderr)
+            code = 1
+    return code
+
+
+def _set_frozen(agent: Agent, job: int, ranges: Ranges, order: str) -> None:
+    """Stop all that runs of a job, or of its elements that are meant, or let it go on; ApiProblem."""
+    jobs = agent.jobs(ids=job, tasks="live")
+    ((job, ranges),) = by_jobs(jobs, [(job, ranges)])
+    running = [task["index"] for each in jobs for task in each["listed"] if task["state"] == "running"]
+    for index in [each for each in running if not ranges or has(ranges, each)] or [ranges[0][0] if ranges else 0]:
+        agent.ask("POST", f"/v1/jobs/{job}/{order}?task={index}")
+
+
+def _path(word: str) -> str:
+    """Return where a job is, or elements of an array."""
+    job, ranges = parse_job(word)
+    return f"/v1/jobs/{job}" + (f".{format_ranges(ranges)}" if ranges else "")
+
+
+def _wait(words: Sequence[str]) -> int:
+    while Agent().get(_path(words[0]), wait_s=30)["state"] == "pending":
+        pass
+    print(f"scontrol: Nodes are ready for job {words[0]}", file=sys.stderr)
+    return 0
+
+
+def _update(words: Sequence[str]) -> int:
+    """`Name=value`, `Name value`, or `Name+=value` for `Name=+value`; names from their third letter on."""
+    given, rest = dict[str, str](), list(words)
+    while rest:
+        name, equals, value = rest.pop(0).partition("=")
+        bare = name.rstrip("+-")
+        given[bare.lower()] = name[len(bare) :] + (value if equals or not rest else rest.pop(0))
+    for entity, update in ENTITIES.items():
+        if named := next((name for name in given if len(name) > 2 and entity.startswith(name)), ""):
+            try:
+                return update(given.pop(named), given)
+            except ApiProblem as problem:
+                if problem.status != 403:
+                    raise
+                print(f"scontrol: {problem}\nslurm_update error: Invalid user id", file=sys.stderr)
+                return 1
+    raise OptionError("error: update what? Use JobId=, NodeName= or PartitionName=")
+
+
+def _whole(given: Mapping[str, str], known: Sequence[str]) -> dict[str, str]:
+    """Return what is given by its whole names; OptionError for what can't be changed."""
+    by_name = {}
+    for name, value in given.items():
+        whole = next((each for each in known if len(name) > 2 and each.lower().startswith(name)), "")
+        if not whole:
+            raise OptionError(f"error: Update of this parameter is not supported: {name}")
+        by_name[whole] = value
+    return by_name
+
+
+def _update_jobs(jobs: str, given: dict[str, str]) -> int:
+    fields = _whole(given, job_changes.FIELDS)
+    if not fields:
+        raise OptionError("error: No changes specified")
+    codes = []
+    if fields.get("Priority") == "0":
+        del fields["Priority"]
+        codes.append(_each_job([jobs], "hold"))
+    if fields:
+        codes += [_update_job(Agent(), job, fields) for job in _listed([jobs]) or [jobs]]
+    return max(codes)
+
+
+def _update_job(agent: Agent, job: str, fields: Mapping[str, str]) -> int:
+    listed = agent.jobs(tasks="live", ids=parse_job(job)[0])
+    if not listed:
+        print(f"{INVALID_JOB} for job {job}", file=sys.stderr)
+        return 1
+    (named,) = by_jobs(listed, [parse_job(job)])
+    meant = [line for line in lines(listed[0]) if is_meant(line, *named)]
+    asked, start_unix_s = (meant[0].asked, meant[0].start_unix_s) if len(meant) == 1 else (listed[0]["asked"], 0.0)
+    try:
+        nodes_max = len(agent.get("/v1/nodes")) if "NumNodes" in fields else 0
+        agent.ask("PATCH", _path(job), job_changes.change_body(fields, asked, nodes_max, start_unix_s))
+    except ApiProblem as problem:
+        why, sentence = str(problem), job_changes.refusal(problem, listed[0]["state"])
+    except InvalidValue as error:
+        why, sentence = str(error), job_changes.not_understood(error)
+    else:
+        return 0
+    print(f"scontrol: error: {why}\n{sentence} for job {job}", file=sys.stderr)
+    return 1
+
+
+def _update_node(names: str, given: dict[str, str]) -> int:
+    given = _whole(given, NODE_FIELDS)
+    state, reason = given.get("State", "").lower(), given.get("Reason", "")
+    orders = {
+        "drain": "drain",
+        "down": "cordon",
+        "fail": "drain",
+        "resume": "uncordon",
+        "undrain": "uncordon",
+        "idle": "uncordon",
+    }
+    if state not in orders:
+        raise OptionError(f"error: Invalid input: State={given.get('State', '')}; use DRAIN, DOWN or RESUME")
+    for name in expand_hosts(names):
+        Agent().ask("POST", target(f"/v1/nodes/{name}/{orders[state]}", {"reason": reason}))
+    return 0
+
+
+def _update_partition(name: str, given: dict[str, str]) -> int:
+    agent = Agent()
+    now = next(
+        (each for each in agent.get("/v1/settings") if (each["kind"], each["name"]) == ("partition", name)), None
+    )
+    if now is None:
+        print("Invalid partition name specified", file=sys.stderr)
+        return 1
+    body = {field: value for field, value in now.items() if field not in ("kind", "name")}
+    if "state" in given:
+        body["open"] = given["state"].upper() == "UP"
+    if "maxtime" in given:
+        body["time_limit_max_s"] = parse_time(given["maxtime"])
+    if "default" in given:
+        body["default"] = given["default"].upper() == "YES"
+    agent.ask("PUT", f"/v1/settings/partition/{name}", body)
+    return 0
+
+
+def _ping(as_json: bool) -> int:
+    nodes = Agent().get("/v1/nodes")
+    leader = next((node["name"] for node in nodes if node["leader"]), "none")
+    if as_json:
+        from node.slurm.documents import document
+
+        print(document(pings=[{"hostname": leader, "pinged": "UP", "latency": 0, "mode": "primary"}]))
+        return 0
+    print(f"Slurmctld(primary) at {leader} is UP")
+    return 0
+
+
+def _write(words: Sequence[str]) -> int:
+    """`write batch_script JOB [FILE|-]`."""
+    if len(words) < 2 or words[0] != "batch_script":
+        raise OptionError("error: use `write batch_script JOB [FILE]`")
+    text = Agent().text(f"/v1/jobs/{parse_job(words[1])[0]}/script")
+    target = words[2] if len(words) > 2 else f"slurm-{words[1]}.sh"
+    if target == "-":
+        print_file(text)
+        return 0
+    with open(target, "w", encoding="utf-8") as file:
+        file.write(text)
+    print(f"batch script for job {words[1]} written to {target}")
+    return 0
+
+
+ENTITIES: Mapping[str, Callable[[str, dict[str, str]], int]] = {
+    "jobid": _update_jobs,
+    "nodename": _update_node,
+    "partitionname": _update_partition,
+}
+"""What can be updated, by the name that says which one."""

@@ -1,0 +1,163 @@
+"""scontrol show: jobs, steps, nodes, partitions and what else there is, in full."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from node.base.errors import InvalidValue
+from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in_order
+from node.base.notation.task_ranges import parse_job
+from node.slurm import show as entries
+from node.slurm.commands.agent_client import Agent
+from node.slurm.job_selection import by_jobs, is_meant
+from node.slurm.jobs import Line, lines
+from node.slurm.nodes import partitions
+from node.slurm.request import KILL_WAIT_S
+from node.slurm.sizes import MEMORY_PER_CORE_BYTES
+
+KINDS = {
+    "hostnames hostname": "hostnames", "hostlist": "hostlist", "hostlistsorted": "hostlistsorted",
+    "configuration config": "config",
+    "jobs job jobid": "job", "steps step stepid": "step", "nodes node nodename": "node",
+    "partitions partition partitionname": "partition", "reservations reservation reservationname": "reservation",
+    "licenses license": "license", "daemons": "daemons", "topology": "topology",
+}  # fmt: skip
+"""What can be shown, by its names; their beginnings will do."""
+CONFIG = {
+    "MaxArraySize": "1000001", "MaxJobCount": "1000000", "MaxTasksPerNode": "4096", "MinJobAge": "300 sec",
+    "KillWait": f"{KILL_WAIT_S} sec", "SlurmctldPort": "8642", "SelectType": "select/cons_tres",
+    "SelectTypeParameters": "CR_CPU_MEMORY", "SchedulerType": "sched/backfill",
+    "PriorityType": "priority/multifactor", "ProctrackType": "proctrack/cgroup", "TaskPlugin": "task/cgroup",
+    "AccountingStorageType": "accounting_storage/slurmdbd", "JobAcctGatherType": "jobacct_gather/cgroup",
+    "ClusterName": "fofoca", "DefMemPerCPU": str(MEMORY_PER_CORE_BYTES >> 20), "JobRequeue": "1",
+    "SLURM_VERSION": entries.VERSION,
+}  # fmt: skip
+"""What programs ask of a configuration."""
+
+
+def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool = False) -> int:
+    entity, _, value = (words[0] if words else "").partition("=")
+    value = value or (words[1].partition("=")[2] or words[1] if len(words) > 1 else "")
+    entity = entity.lower()
+    kind = next((name for names, name in KINDS.items() if entity in names.split()), "")
+    kind = kind or next((name for names, name in KINDS.items() if len(entity) > 2 and names.startswith(entity)), "")
+    if kind in _PLAIN:
+        print(_PLAIN[kind](value))
+        return 0
+    if kind in ("job", "step"):
+        return _show_jobs(kind, value, one_line, as_json, details)
+    if kind:
+        return _show_others(kind, value, one_line, as_json)
+    print(f"invalid entity:{entity} for keyword:show", file=sys.stderr)
+    return 1
+
+
+def _config(_: str) -> str:
+    values = {**CONFIG, "SlurmctldHost[0]": socket.gethostname()}
+    return "\n".join(f"{name:<23} = {text}" for name, text in sorted(values.items()))
+
+
+_PLAIN: Mapping[str, Callable[[str], str]] = {
+    "hostnames": lambda value: "\n".join(expand_hosts(value or os.environ.get("SLURM_JOB_NODELIST", ""))),
+    "hostlist": lambda value: hosts_in_order(expand_hosts(value)),
+    "hostlistsorted": lambda value: compress_hosts(expand_hosts(value)),
+    "config": _config,
+    "daemons": lambda _: "slurmctld slurmd ",
+    "topology": lambda _: "No topology information available",
+}
+
+
+def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
+    """Nodes, partitions, and what operators set."""
+    agent = Agent()
+    settings = agent.get("/v1/settings")
+    if kind in ("reservation", "license"):
+        name = "licence" if kind == "license" else kind
+        chosen = [each for each in settings if each["kind"] == name and value in ("", each["name"])]
+        shown: list[Any] = list(map(entries.licence_entry if kind == "license" else entries.reservation_entry, chosen))
+    else:
+        nodes = agent.get("/v1/nodes")
+        parted, names = partitions(nodes, settings), set(expand_hosts(value))
+        if kind == "partition":
+            chosen = [each for each in parted if value in ("", each.name)]
+            shown = list(map(entries.partition_entry, chosen))
+        else:
+            chosen = [node for node in nodes if not names or node["name"] in names]
+            shown = [entries.node_entry(node, parted) for node in chosen]
+    if not as_json:
+        return _print(shown, one_line, kind, value)
+    from node.slurm import node_documents as of
+    from node.slurm.documents import document
+
+    make: Mapping[str, Callable[[Any], object]] = {
+        "reservation": of.reservation_document,
+        "license": of.licence_document,
+        "partition": of.partition_document,
+        "node": lambda node: of.node_document(node, parted),
+    }
+    print(document(**{f"{kind}s": list(map(make[kind], chosen))}))
+    return 0
+
+
+def _print(shown: Sequence[entries.Entry], one_line: bool, kind: str, value: str) -> int:
+    if not shown and value:
+        print(f"{kind.capitalize()} {value} not found", file=sys.stderr)
+        return 1
+    if not shown:
+        print("No licenses configured in Slurm." if kind == "license" else f"No {kind}s in the system")
+    for each in shown:
+        print(entries.text(each, one_line))
+    return 0
+
+
+def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bool) -> int:
+    name, _, step = value.partition(".") if kind == "step" else (value, "", "")
+    try:
+        job, ranges = parse_job(name) if name else (0, ())
+    except InvalidValue:
+        print("scontrol_print_job error: Invalid job id specified", file=sys.stderr)
+        return 1
+    query: dict[str, object] = {"ids": job} if job else {"active_since": int(time.time() - 300)}
+    agent = Agent()
+    jobs = agent.jobs(tasks="all", **query)
+    agent.add_expected_starts(jobs)
+    ((job, ranges),) = by_jobs(jobs, [(job, ranges)])
+    shown = [line for each in jobs for line in lines(each) if not ranges or is_meant(line, job, ranges)]
+    if not shown and job:
+        print("slurm_load_jobs error: Invalid job id specified", file=sys.stderr)
+        return 1
+    if kind == "step":
+        shown = [line for line in _steps(agent, shown) if step in ("", str(line.job["id"]).partition(".")[2])]
+    if as_json:
+        from node.slurm.documents import document, jobs_document
+
+        print(document(steps=[_step_document(line) for line in shown]) if kind == "step" else jobs_document(shown))
+        return 0
+    if kind == "step":
+        return _print(list(map(entries.step_entry, shown)), one_line, kind, "")
+    return _print([entries.job_entry(line, details=details) for line in shown], one_line, kind, "")
+
+
+def _steps(agent: Agent, running: Sequence[Line]) -> Iterator[Line]:
+    from node.slurm.accounting import running_steps
+    from node.slurm.commands.sacct import steps_asked
+
+    steps_of = steps_asked(agent)
+    for line in running:
+        if line.state == "RUNNING":
+            yield from running_steps(line, steps_of)
+
+
+def _step_document(line: Line) -> dict[str, Any]:
+    return {
+        "step": {"id": str(line.job["id"]), "name": line.name},
+        "state": [line.state],
+        "nodes": {"range": line.node_list, "count": line.node_count},
+        "tasks": {"count": line.tasks},
+        "CPU": {"requested_count": line.cpus},
+    }

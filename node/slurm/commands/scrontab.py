@@ -1,0 +1,122 @@
+"""scrontab: set, edit, list and remove the jobs that Slurm would run by the clock. Each entry is a schedule."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.host.login_environment import login_environment
+from node.base.notation.timezone import own_timezone
+from node.base.terminal.streams import print_file
+from node.slurm.commands.agent_client import Agent, own_name
+from node.slurm.crontab import Entry, entries
+from node.slurm.option_parser import OptionError, refuse, table_of
+from node.slurm.request import Submission, job_body
+from node.slurm.sbatch_options import SBATCH
+
+OPTIONS = table_of(values="user/u", flags="edit/e list/l remove/r verbose/v help usage version/V")
+PREFIX = "scrontab-"
+"""Begins the names of schedules that are entries; their numbers follow."""
+EXAMPLE = """# Each entry is a job that runs again and again, on the options of the #SCRON lines right above it:
+#
+# #SCRON --time=1:00:00 --mem=1G
+# 0 3 * * * $HOME/backup.sh
+"""
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Do one of the four, of the own crontab or, for operators, of another user's."""
+    parsed = OPTIONS.parse(arguments, anywhere=True)
+    agent, user = Agent(), parsed.get("user") or own_name()
+    whose = f"?owner={quote(user, safe='')}" if "user" in parsed else ""
+    installed = _installed(agent, user)
+    if "list" in parsed:
+        if not installed:
+            print(f"no crontab for {user}")
+            return 1
+        print_file("".join(each["source"] for each in installed))
+    elif "remove" in parsed:
+        _remove(agent, installed, whose)
+    elif whose:
+        raise OptionError("error: jobs run as who submits them: another user's crontab can be listed and removed")
+    elif parsed.words:
+        text = sys.stdin.read() if parsed.words == ["-"] else _read(parsed.words[0])
+        _install(agent, text, installed)
+    else:
+        return _edit(agent, installed)
+    return 0
+
+
+def _installed(agent: Agent, user: str) -> list[dict[str, Any]]:
+    """The schedules that are entries of the user's crontab, in their order."""
+    entries = [each for each in agent.get("/v1/schedules", owner=user) if each["name"].startswith(PREFIX)]
+    return sorted(entries, key=lambda each: int(each["name"].removeprefix(PREFIX)))
+
+
+def _remove(agent: Agent, installed: Sequence[dict[str, Any]], whose: str = "") -> None:
+    for each in installed:
+        agent.ask("DELETE", f"/v1/schedules/{each['name']}{whose}")
+
+
+def _read(path: str) -> str:
+    try:
+        return Path(path).read_text()
+    except OSError as error:
+        raise OptionError(f"error: {path}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise OptionError(f"error: {path} is no text in UTF-8") from None
+
+
+def _install(agent: Agent, text: str, installed: Sequence[dict[str, Any]]) -> None:
+    """Have these entries and no others; a wrong one changes nothing."""
+    bodies = [(entry, _body(entry)) for entry in entries(text)]
+    for test in ("?test=1", ""):
+        for number, (entry, body) in enumerate(bodies, 1):
+            try:
+                agent.ask("PUT", f"/v1/schedules/{PREFIX}{number}{test}", body)
+            except ApiProblem as problem:
+                raise OptionError(f"error: line {entry.line}: {problem}") from None
+    _remove(agent, [each for each in installed if int(each["name"].removeprefix(PREFIX)) > len(bodies)])
+    if any(entry.variables.get("MAILTO") for entry, _ in bodies):
+        warning = "MAILTO sends no mail. Each job writes its output to a file, which `#SCRON --output=FILE` selects."
+        print(f"scrontab: warning: {warning}", file=sys.stderr)
+
+
+def _body(entry: Entry) -> dict[str, Any]:
+    """The request for an entry: a batch job in the home of its user, with the environment of a login."""
+    refuse(entry.options, SBATCH)
+    home = os.path.expanduser("~")
+    name = os.path.basename(entry.command.split()[0])
+    submission = Submission(entry.script(), name, home, login=login_environment)
+    try:
+        body = job_body({"export": "NONE", **entry.options.values}, submission)
+    except InvalidValue as error:
+        raise OptionError(f"error: line {entry.line}: {error}") from None
+    timezone = entry.variables.get("CRON_TZ") or own_timezone()
+    return {**body, "every": entry.every, "timezone": timezone, "source": entry.source}
+
+
+def _edit(agent: Agent, installed: Sequence[dict[str, Any]]) -> int:
+    """Let the user's editor change the crontab, until it can be taken or the user gives up."""
+    editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
+    with tempfile.NamedTemporaryFile("w+", prefix="scrontab-") as file:
+        file.write("".join(each["source"] for each in installed) or EXAMPLE)
+        file.flush()
+        while True:
+            if subprocess.run(["sh", "-c", f'{editor} "$1"', "sh", file.name], check=False).returncode:
+                raise OptionError("error: editor returned non-zero exit code")
+            try:
+                _install(agent, _read(file.name), installed)
+            except OptionError as error:
+                print(f"scrontab: {error}\nDo you want to retry the edit? (y/n) ", end="", file=sys.stderr, flush=True)
+                if not sys.stdin.readline().lower().startswith("y"):
+                    return 1
+            else:
+                return 0

@@ -1,0 +1,93 @@
+"""seff: how much of what a job asked for it used, and what to ask for next time."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from node.agent.notify.advice import Use, advice, use_of
+from node.base.errors import InvalidValue
+from node.base.notation.quantities import format_elapsed
+from node.base.notation.task_ranges import parse_job
+from node.slurm.commands.agent_client import Agent
+from node.slurm.job_selection import by_jobs, is_meant
+from node.slurm.jobs import Line, lines
+from node.slurm.option_parser import OptionError, table_of
+from scheduler.model.ranges import Ranges, has
+
+OPTIONS = table_of(
+    flags="debug/d help/h",
+)
+
+
+FAILURES = ("FAILED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_FAIL")
+"""States of an array's element that are told of the array."""
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Tell of each job, or element of an array."""
+    parsed = OPTIONS.parse(arguments, anywhere=True)
+    if not parsed.words:
+        raise OptionError("error: expected the id of a job, such as 1001 or 1001_3")
+    code = 0
+    for word in parsed.words:
+        try:
+            job, ranges = parse_job(word)
+        except InvalidValue:
+            raise OptionError(f"error: {word!r} is no id of a job") from None
+        jobs = Agent().jobs(ids=job, tasks="all")
+        if not jobs:
+            print(f"Job not found: {word}", file=sys.stderr)
+            code = 1
+            continue
+        ((_, ranges),) = by_jobs(jobs, [(job, ranges)])
+        for text in _report(jobs[0], ranges):
+            print(text)
+    return code
+
+
+def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
+    from node.slurm.job_columns import group_name
+
+    shown = [each for each in lines(job) if is_meant(each, job["id"], ranges)]
+    listed = [task for task in job["listed"] if not ranges or has(ranges, task["index"])]
+    if not shown:
+        return [f"Job not found: {job['id']}"]
+    line, use = next((each for each in shown if each.state in FAILURES), shown[0]), use_of(listed)
+    code, _, signal = line.exit_code.partition(":")
+    code = code if signal == "0" else line.exit_code
+    report = [f"Job ID: {line.id if ranges else job['id']}", "Cluster: fofoca"]
+    report.append(f"User/Group: {job['owner']}/{group_name(line.asked.get('gid') or 0)}")
+    if use is None or line.state == "RUNNING":
+        return [*report, f"State: {line.state}", "Efficiency is known when it has ended (sstat tells of what runs)."]
+    report.append(f"State: {line.state} (exit code {code})")
+    return [*report, *_efficiency(line, use), *(f"Advice: {each}" for each in advice(line.asked, use))]
+
+
+def _efficiency(line: Line, use: Use) -> list[str]:
+    """Of several tasks their times together, and the most memory of one: what each asked for."""
+    cores = max(1, line.cpus // line.node_count)
+    reserved_s, asked_bytes = use.run_s * line.asked.get("cpu_milli", 0) / 1000, line.asked.get("memory_bytes", 0)
+    return [
+        *([f"Tasks: {use.tasks}"] if use.tasks > 1 else []),
+        *(["Cores: 1"] if line.cpus == 1 else [f"Nodes: {line.node_count}", f"Cores per node: {cores}"]),
+        f"CPU Utilized: {format_elapsed(use.cpu_s)}",
+        f"CPU Efficiency: {_percent(use.cpu_s, reserved_s)} of {format_elapsed(reserved_s)} core-walltime",
+        f"Job Wall-clock time: {format_elapsed(use.longest_s)}",
+        f"Memory Utilized: {_size(use.peak_bytes)}",
+        f"Memory Efficiency: {_percent(use.peak_bytes, asked_bytes)} of {_size(asked_bytes)}",
+    ]
+
+
+def _percent(part: float, whole: float) -> str:
+    return f"{100 * part / whole if whole else 0:.2f}%"
+
+
+def _size(count: float) -> str:
+    """As seff has it: `2.10 GB`."""
+    for unit in ("B", "KB", "MB", "GB"):
+        if count < 1024:
+            return f"{count:.2f} {unit}"
+        count /= 1024
+    return f"{count:.2f} TB"

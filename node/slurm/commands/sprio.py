@@ -1,0 +1,89 @@
+"""sprio: the parts of waiting jobs' ranks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+from node.base.notation.task_ranges import parse_job
+from node.base.terminal.streams import verbatim
+from node.slurm.columns import Column, by_letters, in_order, table
+from node.slurm.commands.agent_client import Agent
+from node.slurm.jobs import Line, lines
+from node.slurm.option_parser import table_of
+
+OPTIONS = table_of(
+    values="jobs/j format/o partition/p sort/S user/u clusters/M",
+    flags="noheader/h long/l norm/n weights/w verbose/v help usage",
+)
+DEFAULT = "%.15i %9r %.10Y %.10S %.10A"
+LONG = "%.15i %9r %.8u %.10Y %.10S %.10A %.10B %.10F %.10J %.10P %.10Q %.11N %.20T"
+NORMAL = "%.15i %9r %.10y %.10s %.10a"
+AGE_MAX_S = 7 * 86_400
+"""Slurm's PriorityMaxAge, of which normalized ages are parts."""
+
+
+def _age_s(line: Line) -> float:
+    return max(0.0, time.time() - float(line.job["submitted_unix_s"]))
+
+
+def _nothing(of: str) -> Callable[[Line], str]:
+    """The other factors are part of the rank that the queue's leader keeps (`fofoca queue`)."""
+    return lambda _: of
+
+
+_TABLE: dict[str, tuple[str, Callable[[Line], str]]] = {
+    "i": ("JOBID", lambda line: line.id),
+    "r": ("PARTITION", lambda line: line.partition),
+    "u": ("USER", lambda line: line.job["owner"]),
+    "o": ("ACCOUNT", lambda line: line.asked.get("account", "")),
+    "c": ("CLUSTER", _nothing("fofoca")),
+    "Y": ("PRIORITY", lambda line: str(line.asked.get("priority", 0) + int(_age_s(line)))),
+    "y": ("PRIORITY", lambda line: f"{min(1.0, _age_s(line) / AGE_MAX_S):.14f}"),
+    "A": ("AGE", lambda line: str(int(_age_s(line)))),
+    "a": ("AGE", lambda line: f"{min(1.0, _age_s(line) / AGE_MAX_S):.7f}"),
+    "N": ("NICE", lambda line: str(-line.asked.get("priority", 0))),
+    **{
+        letter: (header, _nothing("0" if letter.isupper() else "0.0000000"))
+        for upper, header in (
+            ("S", "SITE"), ("B", "ASSOC"), ("F", "FAIRSHARE"), ("J", "JOBSIZE"), ("P", "PARTITION"), ("Q", "QOS"),
+        )
+        for letter in (upper, upper.lower())
+    },
+    "T": ("TRES", _nothing("")),
+}  # fmt: skip
+COLUMNS = {letter: Column(header, value) for letter, (header, value) in _TABLE.items()}
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Print the jobs that wait: a job's priority, and what of it comes of waiting."""
+    parsed = OPTIONS.parse(arguments, anywhere=True)
+    wanted = [parse_job(word)[0] for word in parsed.each("jobs") + parsed.words]
+    usual = LONG if "long" in parsed else NORMAL if "norm" in parsed else DEFAULT
+    fields = by_letters(parsed.get("format") or usual, COLUMNS)
+    if "weights" in parsed:
+        weights = (
+            "Weights" if each.column.header == "JOBID" else "1" * (each.column.header == "AGE") for each in fields
+        )
+        print("".join(each.text(each.column.header) for each in fields))
+        print("".join(each.text(text) for each, text in zip(fields, weights, strict=True)))
+        return 0
+    query: dict[str, object] = {"ids": ",".join(map(str, wanted))} if wanted else {}
+    jobs = Agent().jobs(tasks="live", state="pending,running", **query)
+    waiting = [
+        line
+        for job in jobs
+        for line in lines(job)
+        if line.state == "PENDING"
+        and not line.reason.startswith("JobHeld")
+        and ("user" not in parsed or line.job["owner"] in parsed.each("user"))
+        and ("partition" not in parsed or line.partition in parsed.each("partition"))
+    ]
+    if wanted and not waiting:  # as there, no error
+        print("Unable to find jobs matching user/id(s) specified")
+        return 0
+    if "sort" in parsed:
+        waiting = in_order(waiting, parsed.get("sort"), COLUMNS, {"Y": _age_s, "A": _age_s})
+    for text in table(fields, waiting, header="noheader" not in parsed):
+        print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
+    return 0

@@ -1,0 +1,196 @@
+"""squeue: the jobs that wait and run."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from node.base.errors import InvalidValue
+from node.base.notation.task_ranges import parse_job
+from node.base.terminal.streams import verbatim
+from node.slurm.columns import by_letters, by_names, in_order, table
+from node.slurm.commands.agent_client import Agent, lacking, own_name, unknown_users
+from node.slurm.commands.heading import print_date
+from node.slurm.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
+from node.slurm.job_selection import Named, by_jobs, filters, is_kept
+from node.slurm.jobs import COMPACT, UNFINISHED, Line, lines, read_states
+from node.slurm.option_parser import OptionError, Parsed, table_of
+
+KEPT_S = 300.0
+"""Slurm's MinJobAge: for so long ended jobs are still shown to who asks for their states."""
+DEFAULT = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R"
+LONG = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R"
+OF_START = ("START_TIME", "END_TIME")
+"""Columns that tell of jobs that wait what only the queue's leader knows."""
+STEPS = "%.15i %.8j %.9P %.8u %.9M %N"
+OPTIONS = table_of(
+    values="account/A Format/O format/o jobs/j licenses/L clusters/M name/n partition/p qos/q reservation/R sort/S "
+    "states/t state user/u nodelist/w iterate/i",
+    flags="all/a array/r array-unique hide noheader/h long/l only-job-state me priority/P start verbose/v "
+    "expand-patterns federation local sibling notme noconvert help usage",
+    optional="steps/s json yaml",
+)
+VARIABLES = {
+    "user": "SQUEUE_USERS", "partition": "SQUEUE_PARTITION", "name": "SQUEUE_NAMES", "account": "SQUEUE_ACCOUNT",
+    "qos": "SQUEUE_QOS", "licenses": "SQUEUE_LICENSES", "states": "SQUEUE_STATES", "sort": "SQUEUE_SORT",
+}  # fmt: skip
+"""What stands in for options that are not given."""
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Print the queue once, or every so many seconds."""
+    parsed = OPTIONS.parse(arguments, anywhere=True)
+    if parsed.words:
+        raise OptionError(f"error: Unrecognized option: {parsed.words[0]}")
+    for name, variable in VARIABLES.items():
+        if not parsed.get(name) and variable in os.environ:
+            parsed.put(name, os.environ[variable])
+    while True:
+        code = _show(parsed)
+        if "iterate" not in parsed or not parsed.get("iterate").isdigit() or code:
+            return code
+        sys.stdout.flush()
+        time.sleep(max(1, int(parsed.get("iterate"))))
+
+
+def _show(parsed: Parsed) -> int:
+    agent, as_json = Agent(), "json" in parsed or "yaml" in parsed
+    fields = () if as_json else _fields(parsed)
+    wanted = [_job(word) for word in _words(parsed, "jobs")]
+    jobs = agent.jobs(**_query(parsed, wanted))
+    missing = agent.missing
+    if wanted and not jobs and not _known(agent, wanted):
+        print("slurm_load_jobs error: Invalid job id specified", file=sys.stderr)
+        return 1
+    for name in unknown_users(parsed.each("user"), jobs):
+        print(f"squeue: error: Invalid user: {name}\n", file=sys.stderr)
+    if as_json or "S" in parsed.get("sort") or any(field.column.header in OF_START for field in fields):
+        agent.add_expected_starts(jobs)
+    shown = sorted(_chosen(parsed, by_jobs(jobs, wanted), (line for job in jobs for line in lines(job))), key=_order)
+    if order := parsed.get("sort"):
+        shown = in_order(shown, order, BY_LETTER, SORT_KEYS)
+    if "steps" in parsed:
+        shown = list(_steps(agent, parsed, shown))
+    if "array" in parsed:
+        shown = [each for line in shown for each in _elements(line)]
+    if as_json:
+        from node.slurm.documents import jobs_document
+
+        print(jobs_document(shown, lacking(missing) if missing else ""))
+        return 0
+    print_date(parsed)
+    for text in table(fields, shown, header="noheader" not in parsed):
+        print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
+    return 0
+
+
+def _job(word: str) -> tuple[int, Any]:
+    try:
+        return parse_job(word)
+    except InvalidValue:
+        raise OptionError(f"error: Invalid job id: {word}") from None
+
+
+def _steps(agent: Agent, parsed: Parsed, shown: Iterable[Line]) -> Iterator[Line]:
+    """The steps that run, all or those that are named by their ids, or their jobs'."""
+    from node.slurm.accounting import running_steps
+    from node.slurm.commands.sacct import steps_asked
+
+    named, steps_of = parsed.each("steps"), steps_asked(agent)
+    for line in shown:
+        for each in running_steps(line, steps_of):
+            if not named or each.id in named or line.id in named:
+                yield each
+
+
+def _words(parsed: Parsed, name: str) -> list[str]:
+    """What an option says; commas in brackets part nothing."""
+    text = ",".join(parsed.lists.get(name, ()))
+    words, depth, start = [], 0, 0
+    for place, letter in enumerate(f"{text},"):
+        depth += (letter == "[") - (letter == "]")
+        if letter == "," and depth <= 0:
+            words.append(text[start:place].strip())
+            start = place + 1
+    return [word for word in words if word]
+
+
+def states(parsed: Parsed) -> frozenset[str]:
+    words = parsed.each("states") + parsed.each("state")
+    try:
+        return read_states(words) or frozenset(UNFINISHED)
+    except ValueError as error:
+        known = f"Valid job states include: {','.join(COMPACT)}"
+        raise OptionError(f"error: Invalid job state specified: {error}\nerror: {known}") from None
+
+
+def _query(parsed: Parsed, wanted: list[tuple[int, Any]]) -> dict[str, object]:
+    """What to ask for: of ended jobs only those of the last minutes, as slurmctld remembers them."""
+    unfinished = states(parsed) <= frozenset(UNFINISHED)
+    query: dict[str, object] = {"tasks": "live" if unfinished else "all"}
+    if unfinished:
+        query["state"] = "pending,running"
+    elif not wanted:
+        query["active_since"] = int(time.time() - KEPT_S)
+    if wanted:
+        query["ids"] = ",".join(str(job) for job, _ in wanted)
+    return query
+
+
+def _known(agent: Agent, wanted: list[tuple[int, Any]]) -> bool:
+    """Whether any of the jobs was there a short while ago; as there, several ids are never an error."""
+    if len(wanted) > 1:
+        return True
+    return bool(agent.jobs(ids=wanted[0][0], tasks="live"))
+
+
+def _chosen(parsed: Parsed, wanted: Sequence[Named], shown: Iterable[Line]) -> Iterator[Line]:
+    given = filters(parsed)
+    if "me" in parsed:
+        given["user uid"] = [own_name()]
+    in_states = {"PENDING"} & states(parsed) if "start" in parsed else states(parsed)
+    not_of = own_name() if "notme" in parsed else None
+    return (
+        line
+        for line in shown
+        if line.state in in_states and line.job["owner"] != not_of and is_kept(line, given, wanted)
+    )
+
+
+def _order(line: Line) -> tuple[object, ...]:
+    """By partition, state, and priority, the highest first."""
+    return (
+        line.partition,
+        list(COMPACT).index(line.state),
+        -line.asked.get("priority", 0),
+        line.job["id"],
+        line.index or 0,
+    )
+
+
+def _elements(line: Line) -> Iterable[Line]:
+    """One line for each element that waits (`-r`)."""
+    if not line.waiting:
+        return (line,)
+    return (line.but(waiting="", index=index) for first, last in line.elements for index in range(first, last + 1))
+
+
+def _fields(parsed: Parsed) -> Any:
+    if "Format" in parsed:
+        return by_names(parsed.get("Format"), BY_NAME)
+    if "format" in parsed:
+        return by_letters(parsed.get("format"), BY_LETTER)
+    if "only-job-state" in parsed:
+        return by_letters("%.18i %.9T", BY_LETTER)
+    if "long" in parsed:
+        return by_letters(LONG, BY_LETTER)
+    if "start" in parsed:
+        return by_letters("%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R", BY_LETTER)
+    if "SQUEUE_FORMAT2" in os.environ:
+        return by_names(os.environ["SQUEUE_FORMAT2"], BY_NAME)
+    if "steps" in parsed:
+        return by_letters(STEPS, {**BY_LETTER, "i": BY_LETTER["i"]._replace(header="STEPID")})
+    return by_letters(os.environ.get("SQUEUE_FORMAT") or DEFAULT, BY_LETTER)

@@ -1,0 +1,127 @@
+"""sreport: how much of the cluster accounts and users had, by days."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from node.base.notation.timestamps import read_moment
+from node.slurm.columns import Column, by_widths, plain, record_table
+from node.slurm.commands.agent_client import Agent
+from node.slurm.job_columns import moment
+from node.slurm.option_parser import OptionError, table_of
+
+OPTIONS = table_of(
+    values="cluster/M clusters tres/T time/t",
+    flags="all_clusters/a federation local noheader/n parsable/p parsable2/P quiet/Q verbose/v help/h usage",
+)
+DAY_S = 86_400
+UNITS = {"seconds": 1, "minutes": 60, "hours": 3600}
+TOP = 10
+
+
+class Used(NamedTuple):
+    """What an account had, or a user of it; of the account itself `user` is ""."""
+
+    account: str
+    user: str
+    core_s: int
+
+
+class Report(NamedTuple):
+    """A report by its names, the columns it has unless told otherwise, and its lines."""
+
+    title: str
+    columns: str
+    rows: Callable[[Counter[tuple[str, str]]], Iterable[Used]]
+
+
+def _by_account(used: Counter[tuple[str, str]]) -> Iterator[Used]:
+    for account in sorted({account for account, _ in used}):
+        of_users = {user: count for (each, user), count in used.items() if each == account}
+        yield Used(account, "", sum(of_users.values()))
+        yield from (Used(account, user, count) for user, count in sorted(of_users.items()))
+
+
+def _by_user(used: Counter[tuple[str, str]]) -> Iterator[Used]:
+    """Who had most comes first."""
+    return (Used(account, user, count) for (account, user), count in used.most_common())
+
+
+REPORTS = {
+    "cluster accountutilizationbyuser": Report(
+        "Cluster/Account/User Utilization", "cluster,account,login,propername,used,energy", _by_account
+    ),
+    "cluster userutilizationbyaccount": Report(
+        "Cluster/User/Account Utilization", "cluster,login,propername,account,used,energy", _by_user
+    ),
+    "user topusage": Report(
+        f"Top {TOP} Users", "cluster,login,propername,account,used,energy", lambda used: list(_by_user(used))[:TOP]
+    ),
+}
+MORE_HELP = f"""
+
+Reports: {", ".join(REPORTS)}
+Behind one: start=TIME end=TIME accounts=LIST users=LIST format=LIST
+"""
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Print a report: of yesterday, unless told of when."""
+    parsed = OPTIONS.parse(arguments, anywhere=True)
+    given = {plain(name): value for name, equals, value in (word.partition("=") for word in parsed.words) if equals}
+    report = _report([word.lower() for word in parsed.words if "=" not in word])
+    now_s = time.time()
+    today = read_moment("today", "end", now_s, past=True)
+    start_s, end_s = (
+        read_moment(given[name], name, now_s, past=True) if name in given else usual
+        for name, usual in (("start", today - DAY_S), ("end", today))
+    )
+    unit = next((unit for unit in UNITS if unit.startswith(parsed.get("time", "minutes").lower())), "")
+    if not unit:
+        raise OptionError(f"error: Usage is told in {', '.join(UNITS)}, not in {parsed.get('time')}")
+    rows = report.rows(_used(Agent().get("/v1/usage", first=_day(start_s), last=_day(end_s - 1)), given))
+    if "noheader" not in parsed:
+        line = "-" * 80
+        span = f"{moment(start_s)} - {moment(end_s - 1)} ({end_s - start_s:.0f} secs)"
+        print(f"{line}\n{report.title} {span}\nUsage reported in CPU {unit.capitalize()}\n{line}")
+    columns = _columns(UNITS[unit])
+    for text in record_table(by_widths(given.get("format") or report.columns, columns), rows, parsed):
+        print(text)
+    return 0
+
+
+def _report(words: Sequence[str]) -> Report:
+    """By its two names, or their beginnings."""
+    for names, report in REPORTS.items():
+        if len(words) == 2 and all(map(str.startswith, names.split(), words)):
+            return report
+    raise OptionError(f"error: Not valid report {' '.join(words)!r}; there are: {', '.join(REPORTS)}")
+
+
+def _day(unix_s: float) -> str:
+    return time.strftime("%Y-%m-%d", time.gmtime(unix_s))
+
+
+def _used(usage: Iterable[Mapping[str, Any]], given: Mapping[str, str]) -> Counter[tuple[str, str]]:
+    """Add up days; `accounts` and `users` leave out the others."""
+    used: Counter[tuple[str, str]] = Counter()
+    for row in usage:
+        if all(row[name] in given.get(f"{name}s", row[name]).split(",") for name in ("account", "user")):
+            used[row["account"], row["user"]] += row["core_ms"]
+    return Counter({pair: core_ms // 1000 for pair, core_ms in used.items()})
+
+
+def _columns(unit_s: int) -> dict[str, tuple[Column[Used], int]]:
+    table: tuple[tuple[str, int, Callable[[Used], str]], ...] = (
+        ("Cluster", 9, lambda _: "fofoca"),
+        ("Account", 15, lambda row: row.account or "root"),
+        ("Login", 9, lambda row: row.user),
+        ("Proper Name", 15, lambda row: row.user),
+        ("Used", 10, lambda row: str(round(row.core_s / unit_s))),
+        ("Energy", 8, lambda _: "0"),
+        ("TRES Name", 14, lambda _: "cpu"),
+    )
+    return {plain(name).replace(" ", ""): (Column(name, value), width) for name, width, value in table}

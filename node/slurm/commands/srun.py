@@ -1,0 +1,147 @@
+"""srun: run a step in the job that this is called from, or make a job for it.
+
+Inside of a job, steps on one node are node/containers/runtime/srun.c's alone; it calls this for all others.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping, Sequence
+
+from node.base.client.api_client import Agents, parse_address
+from node.base.notation.task_ranges import parse_job
+from node.slurm.commands.components import run_on_components
+from node.slurm.commands.step import run_step, tell
+from node.slurm.host_files import with_hosts_of_files
+from node.slurm.option_parser import OptionError, Parsed
+from node.slurm.programs import beside
+from node.slurm.programs import command as programs
+from node.slurm.sbatch_options import SRUN, from_environment
+from node.slurm.steps import PROGRAM, Allocation, described, passed_over, step_request
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run a command's tasks; return their highest exit code."""
+    parsed = SRUN.parse(arguments)
+    job = parsed.get("jobid") or os.environ.get("SLURM_JOB_ID", "")
+    for prefix in ("SRUN",) if job else ("SRUN", "SLURM"):  # in a job the others tell of it
+        for name, value in from_environment(prefix, SRUN, os.environ).items():
+            if name not in parsed:
+                parsed.put(name, value)
+    parsed.values = with_hosts_of_files(parsed.values)
+    if parsed.get("mpi") == "list":
+        print("MPI plugin types are...\n\tnone\n\tpmi2\n\tpmix", file=sys.stderr)
+        return 0
+    if not parsed.words:
+        raise OptionError("fatal: No command given to execute.")
+    if (code := run_on_components(arguments, parsed)) is not None:
+        return code
+    if ":" in parsed.words:
+        raise OptionError(
+            "error: a ':' parts commands for the components of a job; submit one by sbatch (#SBATCH hetjob)"
+        )
+    if not job:
+        return _in_new_job(parsed)
+    told = passed_over(parsed, SRUN)
+    if "verbose" in parsed:
+        tell([*told, *described(parsed)])
+    agents, own = _agents(), "jobid" not in parsed or parsed.get("jobid") == os.environ.get("SLURM_JOB_ID")
+    if own and "SLURM_JOB_NODELIST" in os.environ:
+        allocation = Allocation.read(os.environ)
+    else:
+        from node.slurm.commands.allocation import read_allocation
+
+        number, tasks = parse_job(job)
+        allocation = read_allocation(agents, number, tasks[0][0] if tasks else 0)
+    if "test-only" in parsed:
+        step_request(parsed, allocation)
+        return 0
+    return _run(agents, allocation, parsed)
+
+
+def _agents() -> Agents:
+    """Inside of a job its node's is known, and what finds others would take longer than a step."""
+    own = os.environ.get("FOFOCA_API", "")
+    if "FOFOCA_JOB_ID" in os.environ and own.startswith("unix:"):
+        return Agents([parse_address(own)], None)
+    from node.cli import connect
+
+    return connect.agents()
+
+
+def _run(agents: Agents, allocation: Allocation, parsed: Parsed) -> int:
+    environment = _environment(parsed, allocation)
+    if "pty" in parsed:
+        from node.slurm.commands.terminal import pty_step
+
+        return pty_step(agents, allocation, parsed, environment)
+    words = list(parsed.words)
+    if "multi-prog" in parsed:
+        parsed.words = several_programs(words)
+    if "task-prolog" in parsed or "task-epilog" in parsed:
+        parsed.values.setdefault("job-name", os.path.basename(words[0]))
+    parsed.words = beside(parsed.words, parsed.get("task-prolog"), parsed.get("task-epilog"))
+    _beside(parsed, "prolog", words)
+    try:
+        return run_step(agents, allocation, parsed, environment)
+    finally:
+        _beside(parsed, "epilog", words)
+
+
+def _beside(parsed: Parsed, option: str, words: Sequence[str]) -> None:
+    """Run what is to run here before or after a step; it is told the step's command."""
+    program = parsed.get(option, "none")
+    if program.lower() == "none":
+        return
+    import subprocess
+
+    try:
+        subprocess.call([program, *words])
+    except OSError as error:
+        raise OptionError(f"error: --{option}={program}: {error.strerror}") from None
+
+
+def several_programs(words: Sequence[str]) -> list[str]:
+    """Return what runs each task's own program, as a file says (`--multi-prog`)."""
+    try:
+        with open(words[0], encoding="utf-8", errors="surrogateescape") as file:
+            return programs(file.read(), words[1:])
+    except OSError as error:
+        why = "" if isinstance(error, FileNotFoundError) else f"error: {words[0]}: {error.strerror}\n"
+        raise OptionError(f"{why}error: Could not open multi_prog config file {words[0]}") from None
+
+
+def _environment(parsed: Parsed, allocation: Allocation) -> Mapping[str, str]:
+    """What tasks get: the job's own words, and ours as --export says."""
+    passed = {name: value for name, value in os.environ.items() if name != "_" and not name.startswith("FOFOCA_")}
+    programs = os.path.dirname(PROGRAM)
+    if programs not in passed.get("PATH", "").split(os.pathsep):
+        passed["PATH"] = os.pathsep.join(filter(None, (programs, passed.get("PATH"))))
+    export = parsed.get("export") or os.environ.get("SLURM_EXPORT_ENV", "ALL")
+    if export != "ALL":
+        from node.slurm.request import environment as chosen_environment
+
+        kept = {name: value for name, value in passed.items() if name.startswith(("SLURM_", "PATH"))}
+        passed = {**kept, **chosen_environment(export, passed)}
+    return {**passed, **{name: value for name, value in allocation.variables.items() if name.startswith("SLURM_")}}
+
+
+def _in_new_job(parsed: Parsed) -> int:
+    from node.slurm.commands.allocation import NewAllocation, at_once, told_start, wanted
+
+    nodes = wanted("srun", parsed, SRUN, os.path.basename(parsed.words[0]))
+    if "multi-prog" in parsed:
+        several_programs(parsed.words)  # what is wrong with it is told before nodes are waited for
+    agents = _agents()
+    if "test-only" in parsed:
+        return told_start(agents, nodes)
+    if "verbose" in parsed:
+        tell(described(parsed))
+    made = NewAllocation(agents, nodes, quiet="quiet" in parsed, within_s=at_once(parsed))
+    code = 1
+    try:
+        code = _run(agents, made.allocation, parsed)
+    finally:
+        made.end(code)
+    return code

@@ -1,0 +1,49 @@
+"""sstat: what running jobs use now."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+
+from node.base.notation.task_ranges import parse_job
+from node.base.terminal.streams import verbatim
+from node.slurm.accounting import fields, records
+from node.slurm.columns import record_table
+from node.slurm.commands.agent_client import Agent
+from node.slurm.commands.sacct import print_fields, steps_asked
+from node.slurm.job_selection import by_jobs, is_meant
+from node.slurm.option_parser import OptionError, table_of
+
+OPTIONS = table_of(
+    values="format/o jobs/j fields delimiter",
+    flags="allsteps/a helpformat/e pidformat/i noheader/n parsable/p parsable2/P verbose/v noconvert help/h usage",
+)
+DEFAULT = "jobid,maxrss,averss,avecpu,ntasks"
+
+
+def main(arguments: Sequence[str]) -> int:
+    parsed = OPTIONS.parse(arguments, anywhere=True)
+    if "helpformat" in parsed:
+        return print_fields()
+    words = parsed.each("jobs") + parsed.words
+    named = {step for word in words if (step := word.partition(".")[2])}
+    wanted = [parse_job(word.partition(".")[0]) for word in words]
+    if not wanted:
+        raise OptionError("error: No job/step specified: use -j")
+    columns = fields(parsed.get("format") or parsed.get("fields") or DEFAULT)
+    agent = Agent()
+    jobs = agent.jobs(ids=",".join(str(job) for job, _ in wanted), state="running", tasks="live")
+    if not jobs:
+        print(f"sstat: error: No steps running for job {wanted[0][0]}", file=sys.stderr)
+        return 0
+    wanted = by_jobs(jobs, wanted)
+    steps = (
+        record
+        for record in records(jobs, steps_asked(agent))
+        if record.step
+        and (record.step in named if named else "allsteps" in parsed or record.step != "batch")
+        and any(is_meant(record.line, job, ranges) for job, ranges in wanted)
+    )
+    for text in record_table(columns, steps, parsed):
+        print(verbatim(text))  # values are escaped, and the caller's delimiter may be a control character
+    return 0

@@ -1,0 +1,58 @@
+"""Which jobs are meant: by the filters of squeue, sacct and scancel, and by ids of jobs and of elements of arrays."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from node.base.notation.host_lists import expand_hosts
+from node.slurm.jobs import QOS, Line
+from node.slurm.option_parser import Parsed
+from scheduler.model.ranges import Ranges, common
+
+Named = tuple[int, Ranges]
+"""A job, and those of its elements that are meant, () for all."""
+
+FILTERS: Mapping[str, Callable[[Line, Collection[str]], bool]] = {
+    "user uid": lambda line, users: line.job["owner"] in users or str(line.asked.get("uid")) in users,
+    "name jobname": lambda line, names: line.name in names,
+    "partition": lambda line, names: line.partition in names,
+    "account accounts": lambda line, names: line.asked.get("account", "") in names,
+    "reservation": lambda line, names: line.asked.get("reservation", "") in names,
+    "qos": lambda _, names: QOS in names,
+    "wckey wckeys": lambda _line, _names: False,  # no job has one
+    "licenses": lambda line, names: any(each.partition(":")[0] in line.asked.get("licences", {}) for each in names),
+    "nodelist": lambda line, names: not {*expand_hosts(",".join(names))}.isdisjoint(line.nodes),
+}
+"""By the names of their options."""
+
+
+def filters(parsed: Parsed, *, empty_counts: bool = False) -> dict[str, list[str]]:
+    """Return the filters that were given, each with its words.
+
+    One without a word chooses all jobs, as there; if it counts, it chooses none: an empty variable in a script must not
+    end them all.
+    """
+    given = {names: [name for name in names.split() if name in parsed] for names in FILTERS}
+    words = {names: [word for name in own for word in parsed.each(name)] for names, own in given.items() if own}
+    return {names: each for names, each in words.items() if each or empty_counts}
+
+
+def is_kept(line: Line, wanted: Mapping[str, Collection[str]], named: Sequence[Named]) -> bool:
+    """Whether all filters keep a line, and it is of what was named, if anything was."""
+    return all(FILTERS[names](line, words) for names, words in wanted.items()) and (
+        not named or any(is_meant(line, *each) for each in named)
+    )
+
+
+def is_meant(line: Line, job: int, elements: Ranges) -> bool:
+    """Whether a line tells of a job, or of one of these elements."""
+    return line.job["id"] == job and (not elements or bool(common(line.elements, elements)))
+
+
+def by_jobs(jobs: Iterable[Mapping[str, Any]], named: Sequence[Named]) -> list[Named]:
+    """Return what was named, where an id is an element's own as that element of its job."""
+    left = {job for job, _ in named} - {job["id"] for job in jobs}
+    listed = ((job["id"], task) for job in jobs for task in job["listed"]) if left else ()
+    elements = {task["job_id"]: (job, ((task["index"],) * 2,)) for job, task in listed if task.get("job_id") in left}
+    return [elements.get(job, (job, ranges)) for job, ranges in named]

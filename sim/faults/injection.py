@@ -1,0 +1,146 @@
+"""What each kind of fault does to a fault world, and how all of it is healed.
+
+Owns how a fault of the plan (plan.py) is carried out, on hosts, network and members. What follows from it is the
+machines' matter.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import TYPE_CHECKING
+
+from scheduler.model.events import Drain, SetAccepting
+from scheduler.model.job_id import SHORT_NUMBER_MAX
+from sim.faults import duplicate_names
+from sim.faults.plan import CLOCK_OFF_S, Fault
+from sim.network import Endpoint, Link
+
+if TYPE_CHECKING:
+    from sim.faults.host import Host
+    from sim.faults.ledgers import LedgerCopy
+    from sim.faults.world import World
+
+
+class Strikes:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._kernel = world.kernel
+        self._network = world.network
+        self._free_numbers = count(max(len(world.hosts) + 1, SHORT_NUMBER_MAX))
+
+    def strike(self, fault: Fault) -> None:
+        """Carry out a fault, and plan its end."""
+        self._world.note(
+            "world", f"{fault.kind} of {', '.join(fault.nodes)} for {fault.lasts_s} s, at step {fault.steps}"
+        )
+        host, after = self._world.hosts[fault.nodes[0]], self._kernel.after
+        match fault.kind:
+            case "partition":
+                self._part(fault.nodes)
+                after(fault.lasts_s, self._network.heal)
+            case "cut":
+                for source, target in self._pairs(*fault.nodes):
+                    self._network.cut(source, target)
+                    after(fault.lasts_s, self._network.mend, source, target)
+            case "agent crash":
+                host.crash_steps = fault.steps
+                after(fault.lasts_s, self._restart, host)
+            case "host crash" | "disk loss":
+                host.lose_power()
+                if fault.kind == "disk loss":
+                    host.lose_disk()
+                after(fault.lasts_s, host.get_power)
+            case "host loss":
+                self._world.stand_ins.lose(host)
+            case "leave":
+                host.left = host.agent is not None
+                host.crash()
+                after(fault.lasts_s, host.start)
+            case "false alarm":
+                self._world.members.accuse(*fault.nodes)
+            case "cordon":
+                host.post(SetAccepting(False))
+                after(fault.lasts_s, host.post, SetAccepting(True))
+            case "drain":
+                host.post(Drain(fault.lasts_s / 2, host.unix()))
+                after(fault.lasts_s, host.post, SetAccepting(True))
+            case _:
+                self._strike_home(host, fault)
+
+    def _strike_home(self, host: Host, fault: Fault) -> None:
+        """What makes a home another than it was, or a node unfit for work."""
+        after = self._kernel.after
+        match fault.kind:
+            case "host cut off":
+                self._world.stand_ins.strike(host, fault.lasts_s)
+            case "record moves":
+                self._world.stand_ins.move(host, fault.lasts_s)
+            case "ledger loss":
+                host.lose_power()
+                host.lose_disk()
+                after(fault.lasts_s, host.get_power)
+            case "old ledger":
+                after(fault.lasts_s, self._put_back, host, host.ledger.copy(), bool(fault.steps))
+            case "ledger damage":
+                host.crash()
+                host.ledger.damage(self._kernel.random("damage", host.name, self._world.count()))
+                after(fault.lasts_s, host.start)
+            case "number clash":
+                self._world.checks.clashed.add(self._world.hosts[fault.nodes[1]].number)
+                self._renumber(host, self._world.hosts[fault.nodes[1]].number)
+                after(fault.lasts_s, self._renumber, host, next(self._free_numbers))
+            case "namesake":
+                duplicate_names.begin(self._world, host.name, fault.lasts_s, copied=bool(fault.steps))
+            case "wrong clock":
+                host.set_clock(CLOCK_OFF_S if fault.steps else -CLOCK_OFF_S)
+                after(fault.lasts_s, host.set_clock, 0.0)
+            case "worker death":
+                host.workers.kill_one()
+            case "images away":
+                host.images_away = True
+                after(fault.lasts_s, host.get_images)
+
+    def _part(self, side: tuple[str, ...]) -> None:
+        sides: tuple[list[Endpoint], list[Endpoint]] = ([], [])
+        for name in self._world.hosts:
+            sides[name in side].extend((name, self._world.members.endpoint(name)))
+        self._network.partition(*sides)
+
+    def _pairs(self, source: str, target: str) -> list[tuple[Endpoint, Endpoint]]:
+        """The endpoints of two hosts' agents, and of what tells them of each other."""
+        endpoint = self._world.members.endpoint
+        return [(source, target), (endpoint(source), endpoint(target))]
+
+    def _put_back(self, host: Host, backup: LedgerCopy, whole: bool) -> None:
+        """An operator replaces a ledger by an older copy, and starts the agent if the host is up."""
+        host.crash()
+        self._world.note(host.name, "its ledger is replaced by an older one")
+        host.ledger.put_back(backup, whole=whole)
+        host.start()
+
+    def _renumber(self, host: Host, number: int) -> None:
+        """A node takes another number: that of one it never heard of, or, when they have met, one of its own."""
+        host.crash()
+        host.number = number
+        host.start()
+
+    def _restart(self, host: Host) -> None:
+        host.crash()
+        host.start()
+
+    def heal(self) -> None:
+        """End all trouble: links, cuts, dead hosts, dead agents, cordons, clocks."""
+        self._world.note("world", "all is healed")
+        self._network.heal()
+        self._network.set_default(Link())
+        for host in self._world.recluses:
+            duplicate_names.end(host)
+        self._world.stand_ins.heal()
+        for host in self._world.hosts.values():
+            host.crash_steps = None
+            if not host.up:
+                host.get_power()
+            host.start()
+            host.post(SetAccepting(True))
+            host.set_clock(0.0)
+            host.get_images()

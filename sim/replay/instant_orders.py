@@ -1,0 +1,87 @@
+"""What the queue leader's parts say to homes and nodes, where everybody knows everything at once.
+
+Orders run as they are given, and nobody has to be told of holds or asked why. Owns the claims of what runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from scheduler.core.effects import Effects
+from scheduler.model.messages import PlaceGang, PlaceTasks
+from scheduler.model.resources import WHOLE, Resources
+from scheduler.placement.cluster_view import claim_key
+from scheduler.queue.backfill import NodeReservation
+from scheduler.queue.holds import HoldSender
+from scheduler.queue.placement_directives import Order, PlacementOrders
+from scheduler.queue.scheduling_pass import SchedulingPass
+from scheduler.queue.waitlist import WaitlistEntry
+from scheduler.settings.shared import Shared
+
+
+class Given(NamedTuple):
+    """An order: a job runs on these nodes."""
+
+    number: int
+    job: int
+    nodes: tuple[str, ...]
+
+
+class OrdersAtOnce(PlacementOrders):
+    """Orders that are carried out as they are given; their claims stay until the job ends. While nothing runs on a node
+    it is a whole one, as its reports would say."""
+
+    def __init__(self, shared: Shared) -> None:
+        super().__init__(shared)
+        self._given: list[Given] = []
+        self._running: dict[str, int] = {}
+
+    def issue(
+        self, fx: Effects, job: int, units: int, request: Resources, places: Mapping[str, int], estimate_s: float
+    ) -> int:
+        number = next(self.numbers)
+        end_s = fx.now + estimate_s
+        self._orders[number] = Order(job, units, request, dict(places), end_s)
+        for node, tasks in places.items():
+            self._view.claim(claim_key(0, number, node), node, request if tasks == 1 else request * tasks, end_s)
+            self._running[node] = running = self._running.get(node, 0) + 1
+            if running == 1:
+                self._view.claim(node, node, WHOLE)
+        return number
+
+    def send(self, number: int, home: str, message: PlaceTasks | PlaceGang) -> None:
+        self._given.append(Given(number, message.job, message.nodes))
+
+    def take(self) -> list[Given]:
+        """Return the new orders."""
+        given, self._given = self._given, []
+        return given
+
+    def expire(self, number: int) -> Order | None:
+        order = self._orders.pop(number, None)
+        for node in order.places if order is not None else ():
+            self._view.release(claim_key(0, number, node))
+            self._running[node] -= 1
+            if not self._running[node]:
+                self._view.release(node)
+        return order
+
+
+class NoHolds(HoldSender):
+    """No other home could take what is held."""
+
+    def started(self, job: int, node: str) -> None:
+        pass
+
+    def update(
+        self, fx: Effects, holds: dict[str, list[NodeReservation]], owner_of: Callable[[int], tuple[str, int]]
+    ) -> None:
+        pass
+
+
+class PassAtOnce(SchedulingPass):
+    """Nobody reads the reasons."""
+
+    def _reason(self, entry: WaitlistEntry, places: dict[str, int]) -> str:
+        return ""

@@ -1,0 +1,246 @@
+"""A cluster that is only told of: the console's page, and prepared answers in place of a node's (no test module).
+
+For what no machine here could run: 200 nodes, some of them in trouble, an array of 100,000 tasks.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import TracebackType
+from typing import Any
+from urllib.parse import parse_qs, urlsplit
+
+from node.api.console.serving import HEADERS, INDEX, PAGE, PREFIX, TYPES
+from node.driver.trends import SPANS
+
+GIB = 1 << 30
+CORES, MEMORY_GIB = 64, 256
+PER_RACK = 20
+LARGE, FAILED_TASKS = 12001, (237, 40_404, 99_999)
+"""An array of 100,000 tasks, and which of them failed."""
+
+
+class PreparedCluster:
+    """Serves the page and the answers on loopback while it is entered; `url` leads to it."""
+
+    def __init__(self, nodes: int) -> None:
+        self.answers = _Answers(nodes)
+        self._server = ThreadingHTTPServer(("127.0.0.1", 0), _handler(self.answers))
+        self.url = f"http://127.0.0.1:{self._server.server_port}{PREFIX}"
+
+    def __enter__(self) -> PreparedCluster:
+        threading.Thread(target=self._server.serve_forever, daemon=True).start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.answers.silent.clear()
+        self._server.shutdown()
+        self._server.server_close()
+
+
+class _Answers:
+    """What a node would say, by path."""
+
+    def __init__(self, nodes: int) -> None:
+        self.now = time.time()
+        self.silent = threading.Event()
+        """While set, nothing is answered: a node that hangs."""
+        draw = random.Random(nodes)
+        self.nodes = [_node(number, nodes, draw) for number in range(1, nodes + 1)]
+        self.names = [node["name"] for node in self.nodes]
+        self.jobs = self._make_jobs(draw)
+
+    def _make_jobs(self, draw: random.Random) -> list[dict[str, Any]]:
+        jobs = [
+            self._job(LARGE, "nightly-tests", "failed", {"succeeded": 100_000 - len(FAILED_TASKS), "failed": 3}),
+            self._job(13001, "crash-loop", "pending", {"pending": 1}, "resources"),
+            self._job(14001, "train-gpu", "pending", {"pending": 4}, "resources"),
+            self._job(15001, "step-2-merge", "pending", {"pending": 1}, "dependency"),
+            self._job(16001, "nightly-backup", "pending", {"pending": 1}, "hold"),
+            self._job(17001, "thesis-figures", "failed", {"failed": 1}),
+        ]
+        for number in range(20, 60):
+            jobs.append(self._job(number * 1000 + 1, f"simulate-{number}", "running", {"running": 1}))
+            jobs[-1]["listed"] = [{**self._task(0, "running"), "node": draw.choice(self.names)}]
+        return jobs[::-1]
+
+    def _job(self, number: int, name: str, state: str, tasks: dict[str, int], waits_for: str = "") -> dict[str, Any]:
+        ended = self.now - 600 if state in ("failed", "succeeded") else 0.0
+        asked = {"command": ["./run", "--all"], "image": "debian:13", "cpu_milli": 2000, "memory_bytes": 4 * GIB}
+        return {
+            "id": number, "name": name, "home": self.names[0], "owner": "ana" if number % 2000 else "carla",
+            "state": state, "submitted_unix_s": self.now - 4000 + number / 100, "tasks": tasks, "frozen": 0,
+            "unhealthy": 0, "started_unix_s": 0.0, "ended_unix_s": ended, "waits_for": waits_for, "why": "",
+            "asked": asked, "listed": [],
+        }  # fmt: skip
+
+    def _task(self, index: int, state: str) -> dict[str, Any]:
+        code = {"succeeded": 0, "failed": 1}.get(state)
+        result = None if code is None else {
+            "exit_code": code, "signal": None, "oom_killed": False, "timed_out": False, "error": None,
+            "memory_peak_bytes": 52 << 20, "cpu_ns": 1_400_000_000, "started_unix_s": self.now - 700,
+            "ended_unix_s": self.now - 698.6, "unhealthy": "", "last_lines": "",
+        }  # fmt: skip
+        return {
+            "index": index, "state": state, "node": self.names[index % len(self.names)], "attempt": 1,
+            "exit_code": code, "reason": "exit code 1" if code else "", "addresses": [], "ports": [], "health": "",
+            "health_reason": "", "frozen": False, "started_unix_s": self.now - 700, "result": result, "previous": [],
+        }  # fmt: skip
+
+    def answer(self, path: str, query: dict[str, str]) -> Any:
+        words = path.strip("/").split("/")[1:]
+        if words[0] == "jobs" and len(words) > 1:
+            return self._one_job(int(words[1]), words[2:], query)
+        return {
+            "version": {"version": "1", "node": self.names[0], "cluster": "lab", "user": "admin", "role": "admin"},
+            "nodes": self.nodes,
+            "cluster": {"protected": True, "hosts_that_may_be_lost": 1, "members": []},
+            "jobs": self._chosen(query),
+            "queue": {"leader": self.names[0], "waiting": 4, "jobs": self._line()},
+            "services": [{"name": "crash-loop", "state": "degraded", "ready": 0, "replicas": 1,
+                          "instances": [{"job": 13001, "index": 0}]}],
+            "schedules": [{"name": "backup", "doing": "", "runs": [{"job": 13001, "state": "failed"}]},
+                          {"name": "report", "doing": "", "runs": []}],
+            "events": [*self._events(query)],
+            "images": [],
+            "trends": self._trends(query),
+            "usage": self._usage(),
+        }.get(words[0])  # fmt: skip
+
+    def _chosen(self, query: dict[str, str]) -> list[dict[str, Any]]:
+        states, ids = query.get("state", "").split(","), query.get("ids", "").split(",")
+        jobs = [
+            job for job in self.jobs
+            if (states == [""] or job["state"] in states) and (ids == [""] or str(job["id"]) in ids)
+        ]  # fmt: skip
+        return jobs[: int(query.get("limit", 10_000))]
+
+    def _line(self) -> list[dict[str, Any]]:
+        return [{
+            "job": job, "home": self.names[0], "wanted": 1, "priority": 0, "position": place, "owner": "ana",
+            "account": "", "waiting_s": 3900.0, "quota": "", "start_in_s": None, "making_room": 0,
+        } for place, job in enumerate((13001, 14001), 1)]  # fmt: skip
+
+    def _events(self, query: dict[str, str]) -> list[dict[str, Any]]:
+        kinds = ["task.restarted"] * 7 if "kind" in query else ["node.joined", "node.lost", "node.back", "task.started"]
+        return [{
+            "id": f"{number}.n1", "unix_s": self.now - 800 + 100 * number, "kind": kind, "source": self.names[0],
+            "text": {"task.restarted": "restarted: exit code 1"}.get(kind, kind.split(".")[1]),
+            "job": 13001 if kind.startswith("task") else None,
+        } for number, kind in enumerate(kinds)]  # fmt: skip
+
+    def _trends(self, query: dict[str, str]) -> dict[str, Any]:
+        """Up to what there is now, with some minutes without the agent; what is lost now was there before."""
+        step_s, count = SPANS[query.get("span", "hours")]
+        last = int(self.now // step_s)
+        nodes = [node for node in self.nodes if query.get("node", node["name"]) == node["name"]]
+        alive = [node for node in nodes if node["state"] == "alive"] or nodes
+        steps = []
+        for number in range(last - count + 1, last + 1):
+            age = (last - number) / count
+            if 0.4 < age < 0.44:
+                continue
+            share = 1 - 0.25 * abs(math.sin(5 * age)) - 0.05 * abs(math.sin(60 * age))
+            waiting = round(4 + 50 * max(0.0, 0.5 - 4 * abs(age - 0.2)))
+            steps.append({
+                "unix_s": number * step_s, "nodes": len(alive), "containers": len(alive) * 12 * share,
+                "permitted": _sum(nodes if age > 0.15 else alive, "allocatable", 1.0),
+                "committed": _sum(alive, "committed", share), "used": _sum(alive, "used", share),
+                "waiting": waiting, "oldest_wait_s": int(3900 * (1 - age)),
+                "ended": int(3 * share * len(alive)), "failed": len(alive) if 0.1 < age < 0.16 else 0,
+            })  # fmt: skip
+        return {"node": query.get("node", ""), "step_s": step_s, "steps": steps}
+
+    def _usage(self) -> list[dict[str, Any]]:
+        counters = ("run_ms", "core_ms", "memory_mib_s", "charged_ms", "cpu_ms")
+        days = [time.strftime("%Y-%m-%d", time.gmtime(self.now - 86_400 * ago)) for ago in range(14, -1, -1)]
+        return [
+            {"day": day, "account": "physics", "user": "ana", "job": None, "name": "", "attempts": 40, "succeeded": 38,
+             **dict.fromkeys(counters, 3600000 * (1 + number % 5))}
+            for number, day in enumerate(days)
+        ]  # fmt: skip
+
+    def _one_job(self, number: int, verb: list[str], query: dict[str, str]) -> Any:
+        job = next(job for job in self.jobs if job["id"] == number)
+        failure = None
+        if job["state"] == "failed":
+            failure = {"task": FAILED_TASKS[0], "attempt": 1, "node": self.names[1], "reason": "exit code 1",
+                       "unix_s": self.now - 600, "exit_code": 1, "signal": None,
+                       "last_lines": "test_totals: expected 17, got 16\nFAILED (failures=1)\n"}  # fmt: skip
+        if verb == ["explain"]:
+            waits = [{"kind": "short", "text": "cpu short on 2 of 4 nodes: asks 50m, 0m free at best"}]
+            return {"id": number, "state": job["state"], "pending_tasks": 1,
+                    "summary": "1 task waiting: cpu is short on 2 of 4 nodes",
+                    "reasons": waits if job["state"] == "pending" else [], "position": None, "waiting": 4,
+                    "start_in_s": None, "leader": self.names[0], "tasks": [], "last_failure": failure}  # fmt: skip
+        first, count = int(query.get("first", 0)), int(query.get("count", 10_000))
+        states = query.get("state", "").split(",")
+        total = sum(job["tasks"].values())
+        indices = FAILED_TASKS if states != [""] and number == LARGE else range(total)
+        other = {LARGE: "succeeded"}.get(number, job["state"])
+        tasks = [self._task(index, "failed" if number == LARGE and index in FAILED_TASKS else other)
+                 for index in indices[first : first + count]]  # fmt: skip
+        return {**job, "counts": job["tasks"], "tasks": tasks, "last_failure": failure}
+
+
+def _amounts(nodes: float) -> dict[str, int]:
+    return {"cpu_milli": int(CORES * 1000 * nodes), "memory_bytes": int(MEMORY_GIB * GIB * nodes)}
+
+
+def _sum(nodes: list[dict[str, Any]], part: str, share: float) -> dict[str, int]:
+    return {unit: int(share * sum(node[part][unit] for node in nodes)) for unit in _amounts(1)}
+
+
+def _node(number: int, total: int, draw: random.Random) -> dict[str, Any]:
+    rack = (number - 1) // PER_RACK + 1
+    share, used = draw.choice((0.2, 0.5, 0.8, 0.9, 1.0)), draw.random()
+    whole = _amounts(1)
+    few = total < PER_RACK
+    return {
+        "name": f"n{number}" if few else f"gpu-rack{rack:02}-{number:03}", "number": number,
+        "state": "failed" if number in (3, 90, 143) else "alive", "capacity": whole, "allocatable": whole,
+        "committed": _amounts(share), "used": _amounts(share * used), "overcommit": {"cpu": share, "memory": share},
+        "permitted": {"cpu": 1.5, "memory": 1.0}, "containers": int(share * 20), "learns": ["cpu"], "sure": 1.0,
+        "peak": _amounts(share * (1 + used) / 2), "pressure": {"cpu": used / 2, "memory": 0.0, "io": 0.0},
+        "labels": {} if few else {"rack": f"rack{rack:02}"}, "leader": number == 1, "address": f"10.78.0.{number}:8642",
+        "accepting": number not in (4, 55, 56), "draining": False, "orphans": {},
+        "trouble": "no room is left on its disk" if number == 120 else "",
+    }  # fmt: skip
+
+
+def _handler(answers: _Answers) -> type[BaseHTTPRequestHandler]:
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            url = urlsplit(self.path)
+            if url.path.startswith(PREFIX):
+                file = PAGE / (url.path.removeprefix(PREFIX) or INDEX)
+                self._send(file.read_bytes() if file.is_file() else b"", TYPES.get(file.suffix, "text/plain"))
+                return
+            while answers.silent.is_set():
+                time.sleep(0.1)
+            if url.path.endswith("/logs"):
+                self._send(b"collecting 17 tests\n\x1b[32mok\x1b[0m test_names\n\x1b[31mFAILED\x1b[0m test_totals\n",
+                           "text/plain", {"x-ended": "1", "x-attempt": "1"})  # fmt: skip
+                return
+            query = {name: values[-1] for name, values in parse_qs(url.query).items()}
+            self._send(json.dumps(answers.answer(url.path, query)).encode(), "application/json")
+
+        def _send(self, body: bytes, kind: str, more: dict[str, str] | None = None) -> None:
+            self.send_response(200)
+            for name, value in {**HEADERS, "content-type": kind, **(more or {})}.items():
+                self.send_header(name, value)
+            self.send_header("content-length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        def log_message(self, format: str, *arguments: object) -> None:
+            """Say nothing."""
+
+    return Handler

@@ -1,0 +1,148 @@
+"""What a Compose file asks for, in the same words whether `docker-compose config` tells it or a request to an agent."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from node.base.notation.quantities import parse_duration, parse_size
+from node.base.notation.signal_names import signal_name
+from node.cli.compose.service import MEMORY_MOST
+from scheduler.services import completion
+from tests.references import keep, read_parts
+
+HERE = Path(__file__).with_name("reference")
+FILES, UNDERSTOOD = HERE / "compose.txt", HERE / "compose.json"
+REFUSED = "refused"
+Table = dict[str, Any]
+
+
+def write_part(text: str, folder: Path) -> None:
+    """Write the Compose file of a part, and what it has beside it."""
+    first, *others = re.split(r"(?m)^--- ", text)
+    (folder / "compose.yaml").write_text(first)
+    for name, _, content in (other.partition("\n") for other in others):
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(content.rstrip("\n") + "\n")
+
+
+def of_compose(folder: Path, options: str) -> Table | str:
+    """Ask the real one, with no variables of this shell but these."""
+    environment = {"PATH": os.environ["PATH"], "HOME": "/root"}
+    asked = ["docker-compose", "--file", "compose.yaml", *options.split(), "config", "--format", "json"]
+    said = subprocess.run(asked, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    if said.returncode:
+        return REFUSED
+    services = _without_doubled_dollars(json.loads(said.stdout))["services"]
+    return {name: _clean(_of_config(each)) for name, each in services.items()}
+
+
+def _without_doubled_dollars(value: Any) -> Any:
+    return json.loads(json.dumps(value).replace("$$", "$"))
+
+
+def _of_config(service: Table) -> Table:
+    limits = service.get("deploy", {}).get("resources", {}).get("limits", {})
+    check = service.get("healthcheck", {})
+    return {
+        "image": service["image"],
+        "runs": [*(service.get("entrypoint") or ["ENTRYPOINT"]),
+                 *(service.get("command") or ([] if service.get("entrypoint") else ["CMD"]))],
+        "env": {name: value for name, value in service.get("environment", {}).items() if value is not None},
+        "ports": [f"{each.get('published', '')}:{each['target']}/{each['protocol']}"
+                  for each in service.get("ports", ())],
+        "volumes": [f"{each['source']}:{each['target']}{':ro' * each.get('read_only', False)}"
+                    for each in service.get("volumes", ())],
+        "memory": int(service.get("mem_limit") or limits.get("memory") or 0),
+        "cpu": round(1000 * float(service.get("cpus") or limits.get("cpus") or 0)),
+        "shm": int(service.get("shm_size", 0)),
+        "pids": service.get("pids_limit"),
+        "rlimits": {name: [each["soft"], each["hard"]] if isinstance(each, dict) else [each, each]
+                    for name, each in service.get("ulimits", {}).items()},
+        "replicas": service.get("deploy", {}).get("replicas") or service.get("scale"),
+        "hosts": service.get("extra_hosts"),
+        **{name: service.get(name) for name in ("user", "working_dir", "hostname", "init", "read_only")},
+        "after": [*service.get("depends_on", ()), *(link.partition(":")[0] for link in service.get("links", ()))],
+        "always": service.get("restart") in ("always", "unless-stopped"),
+        "stop": [signal_name(service.get("stop_signal", "")), _seconds(service.get("stop_grace_period", "10s"))],
+        **{name: service.get(name) for name in ("tty", "stdin_open", "group_add")},
+        "sysctls": sorted(f"{name}={value}" for name, value in service.get("sysctls", {}).items()),
+        **_check_of(check),
+    }  # fmt: skip
+
+
+def _check_of(check: Table) -> Table:
+    kind, *words = check.get("test") or [""]
+    if check.get("disable") or kind == "NONE":
+        return {"images_check": {"off": True}}
+    if not kind:
+        return {"images_check": {f"{name}_s": _seconds(check[name]) for name in DOCKERS_TIMES if name in check}}
+    times = (_seconds(check.get(name, usual)) for name, usual in DOCKERS_TIMES.items())
+    return {"check": [[*({"CMD-SHELL": ["sh", "-c"], "CMD": []}[kind]), *words], *times]}
+
+
+DOCKERS_TIMES = {"interval": "30s", "timeout": "30s", "start_period": "0s"}
+
+
+def _seconds(text: str) -> float:
+    return parse_duration(text)
+
+
+def of_request(body: Mapping[str, Any]) -> Table:
+    """Return what a service is deployed with."""
+    parts: dict[str, Table] = {
+        name: body.get(name) or {} for name in ("networking", "files", "limits", "life", "limit")
+    }
+    check, most = parts["life"].get("health"), parts["limit"].get("memory_bytes")
+    own = body.get("argv") or ["ENTRYPOINT", *(body.get("arguments") or ["CMD"])]
+    return _clean({
+        "image": body["image"],
+        "runs": own,
+        "env": body.get("env"),
+        "ports": [f"{each.get('host_port', '')}:{each['port']}/{each.get('protocol', 'tcp')}"
+                  for each in parts["networking"].get("publish", ())],
+        "volumes": [f"{each['name']}:{each['target']}{':ro' * each.get('read_only', False)}"
+                    for each in parts["files"].get("volumes", ())],
+        "memory": 0 if most == parse_size(MEMORY_MOST) else most or body.get("memory_bytes"),
+        "cpu": parts["limit"].get("cpu_milli"),
+        "shm": parts["files"].get("shm_bytes"),
+        "pids": body.get("pids_max"),
+        "rlimits": {each["name"]: [each["soft"], each.get("hard", each["soft"])]
+                    for each in parts["limits"].get("rlimits", ())},
+        "replicas": body.get("replicas"),
+        "hosts": parts["networking"].get("hosts"),
+        "user": body.get("security", {}).get("user"),
+        "working_dir": body.get("script", {}).get("directory"),
+        "hostname": parts["networking"].get("hostname"),
+        "init": parts["life"].get("init"),
+        "read_only": parts["files"].get("read_only_root"),
+        "tty": parts["life"].get("terminal"),
+        "stdin_open": parts["life"].get("stdin_open"),
+        "group_add": body.get("security", {}).get("groups"),
+        "sysctls": sorted(parts["networking"].get("sysctls", ())),
+        "images_check": parts["life"].get("image_health"),
+        "always": completion.LABEL not in body.get("placement", {}).get("labels", ()),
+        "stop": [parts["life"].get("stop_signal", ""), body.get("stop_grace_s")],
+        "check": check and [check["command"], check["interval_s"], check["timeout_s"], check["start_period_s"]],
+    })  # fmt: skip
+
+
+def _clean(told: Table) -> Table:
+    return {name: value for name, value in told.items() if value}
+
+
+def ask_compose(folder: Path) -> None:
+    """Ask the real one what it understands of each file, and keep that."""
+    understood = {}
+    for number, (title, (options, text)) in enumerate(read_parts(FILES).items()):
+        there = folder / f"{number}"
+        there.mkdir(parents=True)
+        write_part(text, there)
+        understood[title] = of_compose(there, options)
+    version = subprocess.check_output(["docker-compose", "version", "--short"], text=True).strip()
+    keep(UNDERSTOOD, f"Docker Compose {version}", understood)

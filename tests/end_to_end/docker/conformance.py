@@ -1,0 +1,202 @@
+"""Asks Docker's engine, or a lab, what programs see in containers and how they end, by one Compose file for both.
+
+`make test-references` starts Podman, which serves Docker's API, and keeps what it said in reference/answers.json, with
+which tests/end_to_end/test_docker_conformance.py compares a lab.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Protocol
+
+import yaml
+
+from tests.end_to_end.docker.compose_files import ask_compose
+from tests.end_to_end.docker.images import archives
+from tests.references import Answers, keep, read_parts, without_chance
+
+HERE = Path(__file__).with_name("reference")
+ANSWERS = HERE / "answers.json"
+TIMEOUT_S = 120.0
+SMALL = {"mem_limit": "64m", "deploy": {"resources": {"reservations": {"cpus": "0.01", "memory": "16M"}}}}
+"""A lab reserves what a service asks for."""
+SERVER = "web"
+"""It answers others, and says nothing itself."""
+FILE = {
+    "name": "asked",
+    "volumes": {name: {} for name in ("fresh", "fresh2", "freshly", "seeded", "outer")},
+    "secrets": {"word": {"file": "./app.conf"}},
+    "configs": {"conf": {"file": "./app.conf"}},
+}
+_CHANCE = (
+    (r"(?m)^(FOFOCA_\w+|container|TERM)=.*\n", ""),  # TERM is Podman's own habit where there is no terminal
+    (r"[ \t]+(?=\n|$)", ""),
+)
+
+
+class Engine(Protocol):
+    """Runs a Compose file. Services are known by their names there."""
+
+    def up(self, file: Path) -> None: ...
+
+    def logs(self) -> Mapping[str, str]:
+        """Return what each service has written, by its first container."""
+
+    def codes(self) -> Mapping[str, int]:
+        """Return the exit codes of those that have ended."""
+
+    def stop(self) -> None: ...
+
+
+def ask(engine: Engine, folder: Path) -> Answers:
+    """Return the answers by the questions; those of a service without any are its output and exit code."""
+    shutil.copytree(HERE / "project", folder)
+    parts = read_parts(HERE / "questions.txt")
+    questions = {name: text.split("\n")[:-1] for name, (_, text) in parts.items()}
+    questions = {name: [line for line in lines if line] for name, lines in questions.items()}
+    services = {name: _service(fields, questions[name]) for name, (fields, _) in parts.items()}
+    (folder / "compose.yaml").write_text(yaml.safe_dump({**FILE, "services": services}, sort_keys=False))
+    engine.up(folder / "compose.yaml")
+    _wait(engine, questions)
+    engine.stop()
+    logs, codes = _logs(engine), engine.codes()
+    answers = {}
+    for name, asked in questions.items():
+        text = logs.get(name, "")
+        if asked:
+            answers |= {f"{name}: {line}": answer for line, answer in zip(asked, _split(text), strict=True)}
+        elif name != SERVER:
+            answers[name] = without_chance(f"{text}=> {codes.get(name)}", _CHANCE)
+    return answers
+
+
+def _logs(engine: Engine) -> dict[str, str]:
+    """Without what terminals add to the ends of lines, which Compose does not show."""
+    return {name: text.replace("\r\n", "\n") for name, text in engine.logs().items()}
+
+
+def _service(fields: str, questions: list[str]) -> dict[str, Any]:
+    asked = {"command": ["ask", *(line.replace("$", "$$") for line in questions)]} if questions else {}
+    return {"image": "base", **SMALL, **asked, **(yaml.safe_load(fields or "{}"))}
+
+
+def _wait(engine: Engine, questions: Mapping[str, list[str]]) -> None:
+    """Until all are answered, and all others have ended or said that they are ready to be ended."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while True:
+        logs, codes = _logs(engine), engine.codes()
+        missing = [
+            name
+            for name, asked in questions.items()
+            if not re.search(r"(?m)^=== end$" if asked else r"(?m)^ready$", logs.get(name, ""))
+            and name not in codes
+            and name != SERVER
+        ]
+        if not missing:
+            return
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"not answered: {', '.join(missing)}")
+        time.sleep(1.0)
+
+
+def _split(log: str) -> Iterator[str]:
+    """Yield each answer, its exit code last, with what is of the day replaced."""
+    head, *answers = re.split(r"(?m)^=== (?:question|end)\n", log)
+    hostname, _, address = head.removeprefix("=== ").strip().partition(" ")
+    own = ((re.escape(hostname or "-"), "HOSTNAME"), (re.escape(address or "-"), "ADDRESS"))
+    for answer in answers[:-1]:
+        yield without_chance(answer, (*own, *_CHANCE))
+
+
+class Docker:
+    """One behind a socket, as `docker-compose` and `podman` know it."""
+
+    def __init__(self, environment: Mapping[str, str], podman: list[str]) -> None:
+        self._podman = podman
+        self._stopped = threading.Event()
+        self._environment = {**os.environ, **environment}
+        self._compose = ["docker-compose"]
+        self._not_started: dict[str, int] = {}
+
+    def up(self, file: Path) -> None:
+        self._compose += ["--file", f"{file}"]
+        self._say("create")
+        services = list(yaml.safe_load(file.read_text())["services"])
+        checked = [name for name in services if "check" in name]
+        threading.Thread(target=self._check_health, args=(checked,), daemon=True).start()
+        with ThreadPoolExecutor(4) as pool:  # one by one, for the first that can't be started would keep others from it
+            list(pool.map(self._start, services))
+
+    def _start(self, service: str) -> None:
+        started = subprocess.run(
+            [*self._compose, "start", service], env=self._environment, check=False, capture_output=True, text=True
+        )
+        if started.returncode:  # what `docker run` ends with then
+            self._not_started[service] = 127 if re.search("not found|no such file", started.stderr) else 126
+
+    def logs(self) -> Mapping[str, str]:
+        lines = self._say("logs", "--no-color").splitlines()
+        texts: dict[str, str] = {}
+        for line in lines:
+            name, _, text = line.partition(" | ")
+            name = name.strip().removesuffix("-1")
+            texts[name] = f"{texts.get(name, '')}{text}\n"
+        return texts
+
+    def _check_health(self, services: list[str]) -> None:
+        """Podman leaves it to systemd to say when. It refuses for a container without a check, and before the start."""
+        while not self._stopped.wait(1.0):
+            for name in services:
+                asked = [*self._podman, "healthcheck", "run", f"{FILE['name']}-{name}-1"]
+                subprocess.run(asked, env=self._environment, check=False, capture_output=True)
+
+    def codes(self) -> Mapping[str, int]:
+        told = map(json.loads, self._say("ps", "--all", "--format", "json").splitlines())
+        ended = {each["Service"]: each["ExitCode"] for each in told if each["State"] == "exited"}
+        return {**ended, **self._not_started}
+
+    def stop(self) -> None:
+        self._stopped.set()
+        self._say("stop")
+
+    def _say(self, *words: str) -> str:
+        return subprocess.run(
+            [*self._compose, *words], env=self._environment, check=True, capture_output=True, text=True
+        ).stdout
+
+
+def main() -> None:
+    """Start a real engine, ask it, keep what it says, and take it down. Ask Compose, too."""
+    folder = Path(tempfile.mkdtemp(prefix="fofoca-docker.", dir="/tmp"))  # Podman takes no long paths
+    top = folder / "engine"
+    try:
+        ask_compose(folder / "files")
+        up = subprocess.run([HERE / "podman.sh", "up", top], check=True, stdout=subprocess.PIPE, text=True)
+        name, _, value = up.stdout.strip().partition("=")
+        places = ["podman", "--root", f"{top}/root", "--runroot", f"{top}/run"]
+        for _, archive in archives(folder):
+            subprocess.run([*places, "load", "--quiet", "--input", archive], check=True, stdout=subprocess.DEVNULL)
+        version = subprocess.check_output(["podman", "--version"], text=True).strip()
+        keep(
+            ANSWERS,
+            version,
+            ask(Docker({name: value, "CONTAINERS_CONF": f"{top}/containers.conf"}, places), folder / "asked"),
+        )
+    finally:
+        subprocess.run([HERE / "podman.sh", "down", top], check=False)
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,136 @@
+"""A lab under load for as long as one likes, and faults at random; then what was lost, doubled or left is counted.
+
+    python -m tests.end_to_end.endurance --for 1h --seed 7
+    python -m tests.end_to_end.endurance --for 1h --mixed              n2 and n3 go to the released commit and back
+    meanwhile
+    python -m tests.end_to_end.endurance --for 8m --released n3        n3 runs the released commit all the time
+    python -m tests.end_to_end.endurance --for 1h --protected          hosts are lost with their disks, and no job
+    with them
+
+As root, with LXC and busybox. Jobs of all kinds come to all nodes (load.py), services roll and sites wake
+(service_load.py), nodes are reserved and given back (reservations.py); meanwhile agents and hosts die, links are
+cut, disks
+fill, data directories get lost and return, backups are put back, and firewalls are flushed (faults.py). One agent lives
+through it all. Users go on asking for their jobs, and no answer may be wrong (queries.py). At the end all is healed,
+what still runs is cancelled, and the books are compared with what the tasks wrote down themselves (audit.py); what
+agents take of their hosts, and the time of their answers, must have stayed flat (samples.py). Exit code 1 and a line
+for each difference, if there is one; nothing of the lab stays in any case. The same seed draws the same faults, but
+real machines don't meet them at the same moments.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import random
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from node.base.notation.quantities import parse_duration
+from node.lab import status
+from tests.end_to_end.command_line import CommandLine, remains_of
+from tests.end_to_end.endurance.audit import Reckoning
+from tests.end_to_end.endurance.faults import Faults
+from tests.end_to_end.endurance.load import Load
+from tests.end_to_end.endurance.queries import Questions
+from tests.end_to_end.endurance.reservations import Windows
+from tests.end_to_end.endurance.samples import Samples
+from tests.end_to_end.endurance.service_load import Standing
+from tests.end_to_end.slurm.accounts import User
+from tests.upgrade import released
+from tests.upgrade.mixed_lab import NODES, MixedLab
+
+LOG_LINES = 40
+"""Of each node, where the run itself fails."""
+PAUSE_MAX_S = 1.5
+MEMORY = "512M"
+"""Of each node: little, so that a few greedy tasks are too many."""
+TOLD_EVERY_S = 60.0
+
+
+def main(arguments: list[str]) -> int:
+    """Run a lab for the time given; 1 if something was lost, doubled or left behind."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--for", dest="lasts", default="1h", help="how long, such as 8m (default 1h)")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--released", default="", metavar="NODES", help=f"of {', '.join(NODES)}, separated by commas")
+    parser.add_argument("--mixed", action="store_true", help="nodes go to the released commit and back meanwhile")
+    parser.add_argument("--protected", action="store_true", help="hosts and their disks are lost one after the other")
+    options = parser.parse_args(arguments)
+    print(f"seed {options.seed}", file=sys.stderr)
+    with tempfile.TemporaryDirectory(prefix="fofoca-endurance.") as folder:
+        old, links = Path(folder) / "released", Path(folder) / "links"
+        links.mkdir()
+        old.mkdir()
+        Path(folder).chmod(0o755)
+        former = frozenset(filter(None, options.released.split(",")))
+        if bool(former) + options.mixed + options.protected > 1:
+            parser.error("--released, --mixed and --protected don't go together")
+        if (former or options.mixed) and (why_not := released.export(old)):
+            parser.error(why_not)
+        lab = MixedLab(f"endure{os.getpid()}", old, links)
+        slurm = Path(folder) / "slurm"
+        user = User(f"fofoca-e{os.getpid() % 100_000}", CommandLine(lab.fofoca.lab), str(slurm))
+        try:
+            subprocess.run(["useradd", "--create-home", "--shell", "/bin/sh", user.name], check=True)
+            if former:
+                lab.up("--memory", MEMORY)
+                lab.run_present_on(frozenset(NODES) - former)
+            else:
+                protected = ["--protected"] if options.protected else []
+                lab.up("--memory", MEMORY, "--overcommit", "auto", *protected, present=frozenset(NODES))
+                lab.fofoca.ok("slurm", "install", slurm)
+            chance, lasts_s = random.Random(options.seed), parse_duration(options.lasts)
+            differences = endure(lab, user, chance, lasts_s, mixed=options.mixed, protected=options.protected)
+        finally:
+            lab.fofoca("lab", "down")
+            subprocess.run(["userdel", "--remove", user.name], capture_output=True, check=False)
+    differences += [f"left behind: {line}" for line in remains_of(lab.fofoca.lab)]
+    print("\n".join(differences) or "nothing was lost, doubled or left behind")
+    return 1 if differences else 0
+
+
+def endure(
+    lab: MixedLab, user: User, chance: random.Random, lasts_s: float, *, mixed: bool, protected: bool
+) -> list[str]:
+    """Load and trouble, then calm, then the reckoning."""
+    load = Load(lab, user, random.Random(chance.random()))
+    faults = Faults(lab, load, random.Random(chance.random()), mixed=mixed, protected=protected)
+    standing, samples = Standing(lab, load, random.Random(chance.random())), Samples(lab, load)
+    questions = Questions(lab, load, Path(user.commands), random.Random(chance.random()))
+    windows = Windows(lab, load, random.Random(chance.random()))
+    parts = load, standing, windows, questions, faults
+    try:
+        faults.make_ready()
+        standing.warm_up()
+        reckoning = Reckoning(lab, load)
+        began_s = told_s = time.monotonic()
+        while (now := time.monotonic()) < began_s + lasts_s:
+            load.step()
+            standing.step(now)
+            windows.step(now)
+            questions.step(now, faults.hit)
+            samples.step(now)
+            faults.step(now)
+            if now > told_s + TOLD_EVERY_S:
+                told_s = now
+                print(f"{now - began_s:5.0f} s:", *parts, sep="; ", file=sys.stderr, flush=True)
+            time.sleep(chance.uniform(0.0, PAUSE_MAX_S))
+        faults.heal()
+        print("all is healed", *parts, f"\n{samples}", sep="; ", file=sys.stderr, flush=True)
+        differences = [*faults.differences, *questions.differences(), *windows.differences(), *standing.differences()]
+        windows.close()
+        return [*differences, *reckoning.differences(), *samples.differences()]
+    except AssertionError:
+        for node in lab.lab.nodes:
+            print(f"--- {node.name}", *status.last_log_lines(node, LOG_LINES), sep="\n", file=sys.stderr)
+        raise
+    finally:
+        faults.close()
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

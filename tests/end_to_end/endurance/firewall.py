@@ -1,0 +1,76 @@
+"""Somebody else's firewall is loaded anew on a node: `nft flush ruleset`, in the lab's namespace of that node (no test
+module).
+
+The agent has to put its own rules back within seconds, and no task may lose its attempt by it.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+from collections.abc import Iterator
+
+from tests.end_to_end.endurance.load import OK, Load
+from tests.upgrade.mixed_lab import MixedLab
+
+BACK_S = 10.0
+STEADY = ("batch", "talking", "array", "service", "published")
+"""Nothing but their own end, or a fault, ends these attempts."""
+Rules = Counter[str]
+Attempts = dict[tuple[int, int], int]
+
+
+class Firewall:
+    """Of one node."""
+
+    def __init__(self, lab: MixedLab, load: Load, node: str) -> None:
+        self._lab = lab
+        self._load = load
+        self._node = node
+        self._rules = self._hooked()
+        self._attempts = self._running()
+        self._flushed_s = time.monotonic()
+        lab.fofoca.ok("lab", "exec", node, "--", "nft", "flush", "ruleset")
+
+    def differences(self, *, alone: bool, shaken: bool) -> Iterator[str]:
+        """Return what has not come back by now, or in ten seconds since.
+
+        `alone`: nothing else befell the cluster meanwhile. `shaken`: something had just before, so that homes may still
+        have been about to give the node up.
+        """
+        while missing := self._rules - self._hooked():
+            if time.monotonic() > self._flushed_s + BACK_S:
+                yield f"rules of {self._node} are not back within {BACK_S:g} s: {', '.join(sorted(missing))}"
+                break
+            time.sleep(0.5)
+        for (job, index), attempt in self._attempts.items() if alone else ():
+            status, told = self._load.ask(self._node, "GET", f"/v1/jobs/{job}?tasks={index}")
+            now = next((each for each in told.get("tasks", ()) if each["index"] == index), None)
+            if status == OK and now is not None and now["attempt"] > attempt:
+                why = next((each["reason"] for each in now["previous"] if each["attempt"] == attempt), "")
+                reserved = why.startswith(f"{self._node} is reserved")  # by reservations.py, which has its own clock
+                if not reserved and not (shaken and why == f"{self._node} is lost"):
+                    yield f"task {job}.{index} of {self._node} lost attempt {attempt} by a flush of rules: {why}"
+
+    def _hooked(self) -> Rules:
+        """Count the rules of each chain that packets come to by themselves."""
+        listed = self._lab.fofoca("lab", "exec", self._node, "--", "nft", "-j", "list", "ruleset")
+        entries = json.loads(listed.out)["nftables"] if listed.code == 0 else []
+        chains = [each["chain"] for each in entries if "hook" in each.get("chain", ())]
+        rules = Counter(_place(each["rule"], "chain") for each in entries if "rule" in each)
+        return Counter({place: max(1, rules[place]) for place in (_place(chain, "name") for chain in chains)})
+
+    def _running(self) -> Attempts:
+        status, jobs = self._load.ask(self._node, "GET", "/v1/jobs?state=running&tasks=live")
+        return {
+            (job["id"], task["index"]): task["attempt"]
+            for job in (jobs if status == OK else ())
+            if job["name"] in STEADY
+            for task in job["listed"]
+            if task["node"] == self._node and task["state"] == "running"
+        }
+
+
+def _place(entry: dict[str, str], name: str) -> str:
+    return f"{entry['family']} {entry['table']} {entry[name]}"

@@ -1,0 +1,90 @@
+"""Reservations that come and go while jobs and services run (no test module).
+
+One on all nodes next month concerns nothing that starts today; one on a node now sends others' jobs elsewhere, and lets
+go on what runs there.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+from tests.end_to_end.endurance.load import REFUSED, Load
+from tests.upgrade.mixed_lab import NODES, MixedLab
+
+EVERY_S = 20.0
+NOW_S = 20.0
+STARTS_S_MAX = 30.0
+MONTH_S = 30 * 86_400.0
+DAY_S = 86_400.0
+NEXT_MONTH, NOW = "next-month", "now"
+ENDED = ("succeeded", "failed", "cancelled", "lost")
+
+
+class Windows:
+    """Of one lab. They are for eve, who has no jobs."""
+
+    def __init__(self, lab: MixedLab, load: Load, chance: random.Random) -> None:
+        self._lab = lab
+        self._load = load
+        self._chance = chance
+        self._set: set[str] = set()
+        self._next_s = 0.0
+        self.counts: Counter[str] = Counter()
+
+    def __str__(self) -> str:
+        return ", ".join(f"{count} {name}" for name, count in sorted(self.counts.items())) or "no reservation yet"
+
+    def step(self, now: float) -> None:
+        """Make or remove one, now and then."""
+        if now < self._next_s:
+            return
+        self._next_s = now + self._chance.expovariate(1 / EVERY_S)
+        name = self._chance.choice((NEXT_MONTH, NOW))
+        node = self._chance.choice(sorted(self._lab.present))
+        if name in self._set:
+            self._remove(name, node)
+        else:
+            self._make(name, node, [self._chance.choice(NODES)] if name == NOW else NODES)
+
+    def _make(self, name: str, node: str, nodes: Any) -> None:
+        start_s, lasts_s = (time.time(), NOW_S) if name == NOW else (time.time() + MONTH_S, DAY_S)
+        body = {"nodes": list(nodes), "users": ["eve"], "start_unix_s": start_s, "end_unix_s": start_s + lasts_s}
+        status, answer = self._load.ask(node, "PUT", f"/v1/settings/reservation/{name}", body)
+        if 0 < status < REFUSED:
+            self._set.add(name)
+            self.counts[f"reservations {name}"] += 1
+        elif status:
+            self._load.refused[str(answer.get("detail") or answer)] += 1
+
+    def _remove(self, name: str, node: str) -> None:
+        status, _ = self._load.ask(node, "DELETE", f"/v1/settings/reservation/{name}")
+        if status:
+            self._set.discard(name)
+
+    def differences(self) -> Iterator[str]:
+        """Once all is healed: with a window next month, jobs start on every node as without one. It stays for what
+        services have to do then."""
+        home = min(self._lab.present)
+        self._remove(NOW, home)
+        self._make(NEXT_MONTH, home, NODES)
+        jobs = {node: self._load.submit_now("batch", node) for node in NODES}
+        deadline_s = time.monotonic() + STARTS_S_MAX
+        for node, job in jobs.items():
+            while (state := self._state(node, job)) not in ENDED and time.monotonic() < deadline_s:
+                time.sleep(0.5)
+            if state != "succeeded":
+                why = self._load.ask(node, "GET", f"/v1/jobs/{job}/explain")[1]
+                yield f"held up: {job} for {node} is {state} while nodes are reserved next month: {why}"
+                self._remove(NEXT_MONTH, home)
+
+    def _state(self, node: str, job: int) -> str:
+        return str(self._load.ask(node, "GET", f"/v1/jobs/{job}")[1].get("state"))
+
+    def close(self) -> None:
+        """Remove all."""
+        for name in (NEXT_MONTH, NOW):
+            self._remove(name, min(self._lab.present))

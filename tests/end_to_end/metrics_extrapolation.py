@@ -1,0 +1,79 @@
+"""What real agents tell Prometheus, gone on with for an hour of promtool's virtual time (no test module).
+
+Counters go on as fast as they went, and waits grow; all else stays as it is. So a metric that has another name or
+another meaning than the alerts think is seen.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import time
+import urllib.request
+from collections.abc import Mapping
+from pathlib import Path
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.end_to_end.monitored_lab import RULES
+
+BETWEEN_S = 6.0
+MINUTES = 60
+FIRING = 'count by (alertname, severity) (ALERTS{alertstate="firing"})'
+Series = dict[tuple[str, tuple[tuple[str, str], ...]], tuple[float, bool]]
+"""Of each series its value, and whether it grows with time."""
+
+
+def scraped(nodes: Mapping[str, str]) -> Series:
+    """All that the agents tell now; `nodes`: their addresses by name."""
+    series: Series = {}
+    for name, address in nodes.items():
+        with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as answer:
+            text = answer.read().decode()
+        for family in text_string_to_metric_families(text):
+            grows = family.type in ("counter", "histogram") or family.name.endswith("_wait_seconds")
+            for sample in family.samples:
+                labels = {**sample.labels, "instance": name, "job": "fofoca"}
+                series[sample.name, tuple(sorted(labels.items()))] = sample.value, grows
+    return series
+
+
+def names(series: Series) -> set[str]:
+    return {name for name, _ in series}
+
+
+def hour_of(nodes: Mapping[str, str]) -> list[dict[str, str]]:
+    """Scrape twice; return series for promtool that go on in the same way."""
+    before, began_s = scraped(nodes), time.monotonic()
+    time.sleep(BETWEEN_S)
+    after, minutes = scraped(nodes), (time.monotonic() - began_s) / 60
+    series = [{"series": f'up{{job="fofoca",instance="{name}"}}', "values": f"1x{MINUTES}"} for name in nodes]
+    for (name, labels), (value, grows) in after.items():
+        then = before.get((name, labels), (value, grows))[0]
+        step = max(0.0, value - then) / minutes if grows else 0.0
+        shown = ",".join(f"{label}={json.dumps(text)}" for label, text in labels)
+        series.append({"series": f"{name}{{{shown}}}", "values": f"{value:.6f}+{step:.6f}x{MINUTES}"})
+    return series
+
+
+def alerts_after_an_hour(series: list[dict[str, str]], folder: Path) -> dict[str, str]:
+    """The severity of each alert that fires then: promtool says what it got in place of nothing."""
+    test = {
+        "interval": "1m",
+        "input_series": series,
+        "promql_expr_test": [
+            {
+                "expr": FIRING,
+                "eval_time": "1h",
+                "exp_samples": [],
+            }
+        ],
+    }
+    path = folder / "hour.test.yml"
+    path.write_text(json.dumps({"rule_files": [str(RULES / "fofoca.rules.yml")], "tests": [test]}))  # YAML, too
+    done = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, check=False)
+    told = done.stdout + done.stderr
+    alerts = dict(re.findall(r'{alertname=\\*"(\w+)\\*", severity=\\*"(\w+)\\*"}', told))
+    assert (done.returncode == 0) is not bool(alerts), told
+    return alerts

@@ -1,0 +1,258 @@
+"""A lab that a real Prometheus watches, and what can go wrong there (no test module).
+
+    python -m tests.end_to_end.monitored_lab
+
+makes one fault after the other, for ten minutes in all, and prints which alerts told of each, and after how long.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import subprocess
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from tests.end_to_end.command_line import CommandLine, eventually, remains_of
+from tests.end_to_end.small_disk import SmallDisk
+
+RULES = Path(__file__).parents[2] / "packaging" / "prometheus"
+PORT = 9090
+SMALL = ("--image", "busybox", "--cpu", "10m", "--memory", "8M")
+ON_N1, ON_N2, ON_N3 = (("--constraint", f"node=n{number}") for number in (1, 2, 3))
+NODES = 4
+AHEAD = "import time\nright = time.time\ntime.time = lambda: right() + 3600\n"
+UNIFIED = Path("/sys/fs/cgroup/cgroup.controllers").exists()
+THRASH_S = 30
+HANG_ATTEMPTS = 4
+QUIET_S = 40.0
+"""So long after a fault is mended its alerts may go on."""
+
+
+class Pace(NamedTuple):
+    """How patient the alerts are: `for` how long a fault has to last, over which time they count, and how long a wait
+    is long to them. Counts are lowered to match. Their conditions are otherwise those of packaging/prometheus."""
+
+    for_s: int
+    window_s: int
+    long_s: int
+
+    def rules(self) -> str:
+        text = (RULES / "fofoca.rules.yml").read_text()
+        for minutes, seconds in ((r"for: \d+m", f"for: {self.for_s}s"), (r"\[\d+m\]", f"[{self.window_s}s]")):
+            text = re.sub(minutes, seconds, text)
+        # These counts are meant for ten minutes. A busy host does not start so many containers in a short window.
+        text = re.sub(r"\) (\+ 10|> 30)$", lambda match: f") {match[1][0]} 2", text, flags=re.MULTILINE)
+        return re.sub(r"> (900|60)\b", f"> {self.long_s}", text)
+
+
+class WatchedLab:
+    """n1 is left alone, n2 has a small disk. Alerts are named with the node they are about, where it is one."""
+
+    def __init__(self, fofoca: CommandLine, folder: Path, pace: Pace) -> None:
+        self.fofoca, self.folder, self.pace = fofoca, folder, pace
+        fofoca.ok("lab", "up", "--nodes", NODES, timeout_s=120)
+        self.disk = SmallDisk(fofoca, "n2")
+        record = json.loads((Path("/run") / f"fofoca-lab-{fofoca.lab}" / "lab.json").read_text())
+        places = {node["name"]: (node["loopback"], node["api_port"]) for node in record["nodes"]}
+        prefix = places["n1"][0].rpartition(".")[0]  # no node of this lab has the last address below it
+        self.url_of_n2 = f"http://{places['n2'][0]}:{places['n2'][1]}"
+        self._url = f"http://{prefix}.254:{PORT}/api/v1"
+        (folder / "fofoca.rules.yml").write_text(pace.rules())
+        targets = [
+            {"targets": [f"{host}:{port}"], "labels": {"instance": name}} for name, (host, port) in places.items()
+        ]
+        config = {
+            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+            "rule_files": ["fofoca.rules.yml"],
+            "scrape_configs": [{"job_name": "fofoca", "static_configs": targets}],
+        }
+        (folder / "prometheus.yml").write_text(json.dumps(config))  # which is YAML, too
+        self._log = (folder / "log").open("wb")
+        self._server = subprocess.Popen(
+            ["prometheus", f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data",
+             f"--web.listen-address={prefix}.254:{PORT}", "--log.level=error"],
+            stdout=self._log, stderr=self._log,
+        )  # fmt: skip
+
+    def end(self) -> None:
+        self._server.terminate()
+        self._server.wait(timeout=20)
+        self._log.close()
+
+    def up(self) -> bool:
+        """Whether all agents answer Prometheus."""
+        samples = self._ask("query?query=sum(up)").get("result") or [{"value": [0, "0"]}]
+        return bool(samples[0]["value"][1] == str(NODES))
+
+    def fired(self, within_s: float) -> set[str]:
+        """The alerts that fired in the last so many seconds."""
+        query = quote(f'last_over_time(ALERTS{{alertstate="firing"}}[{math.ceil(within_s)}s])')
+        alerts = [each["metric"] for each in self._ask(f"query?query={query}").get("result", [])]
+        return {" ".join(filter(None, (alert["alertname"], alert.get("instance")))) for alert in alerts}
+
+    def _ask(self, path: str) -> dict[str, Any]:
+        try:
+            with urllib.request.urlopen(f"{self._url}/{path}", timeout=5) as answer:
+                return dict(json.load(answer)["data"])
+        except OSError:
+            return {}
+
+    def submit(self, *words: object) -> None:
+        self.fofoca.ok("submit", *SMALL, *words)
+
+    def cancel_all(self) -> None:
+        for job in self.fofoca.ok("jobs", "--json").json:
+            if job["state"] in ("pending", "running"):
+                self.fofoca("cancel", job["id"])
+
+
+class Fault(NamedTuple):
+    """What goes wrong, which alerts tell of it, and how it is mended."""
+
+    about: str
+    alerts: frozenset[str]
+    make: Callable[[WatchedLab], object]
+    mend: Callable[[WatchedLab], object] = lambda lab: None
+
+
+def _hang(lab: WatchedLab) -> None:
+    """First while it has something to write down, then while it starts containers."""
+    with lab.disk.hanging(2 * lab.pace.long_s + 2):
+        lab.submit(*ON_N2, "--", "sleep", 600)
+    time.sleep(lab.pace.for_s + 3)
+    began_s = time.monotonic()
+    for _ in range(HANG_ATTEMPTS):  # the hang may begin before the first start or after the last one
+        lab.submit(*ON_N2, "--array", "0-9", "--", "sleep", 600)
+        with lab.disk.hanging(2 * lab.pace.long_s + 2):
+            pass
+        time.sleep(lab.pace.for_s + 4)
+        if "FofocaStartsSlow n2" in lab.fired(time.monotonic() - began_s):
+            return
+
+
+def _put_clock_ahead(lab: WatchedLab) -> None:
+    """Of n4, by an hour."""
+    (lab.folder / "sitecustomize.py").write_text(AHEAD)
+    lab.fofoca.ok("lab", "kill", "--host", "n4")
+    CommandLine(lab.fofoca.lab, {"PYTHONPATH": str(lab.folder)}).ok("lab", "start", "n4")
+
+
+def _put_clock_right(lab: WatchedLab) -> None:
+    lab.fofoca.ok("lab", "kill", "--host", "n4")
+    lab.fofoca.ok("lab", "start", "n4")
+
+
+def _thrash(lab: WatchedLab) -> None:
+    """It may have so little that it waits for its own pages to be written out; v2 has a limit that slows tasks down."""
+    if UNIFIED:
+        words = ("--memory", "64M", "--memory-high", "8M", "--", "dd", "if=/dev/zero", "of=/dev/null", "bs=48M")
+    else:
+        write = "while :; do dd if=/dev/zero of=/x bs=1M count=64 conv=notrunc; done"
+        words = ("--", "timeout", str(THRASH_S), "sh", "-c", write)
+    lab.submit(*ON_N1, *words)
+
+
+def _queue(lab: WatchedLab) -> None:
+    """A job waits for room, and when there is some, the node that took it can't write down where it is to run."""
+    words = (*SMALL, *ON_N3, "--cpu", 2, "--", "sleep", 600)
+    before = lab.fofoca.submit(*words)
+    lab.fofoca.submit("--node-api", lab.url_of_n2, *words)
+    time.sleep(2)
+    with lab.disk.hanging(sum(lab.pace) + 8):
+        lab.fofoca.ok("cancel", before)
+
+
+FAULTS = {
+    "fails": Fault(
+        "a program that fails whenever it is run", frozenset({"FofocaTasksFail"}),
+        lambda lab: lab.submit(*ON_N1, "--array", "0-39", "--", "false"),
+    ),
+    "crashes": Fault(
+        "a service that crashes as soon as it is started", frozenset({"FofocaTasksRestart"}),
+        lambda lab: lab.submit(
+            *ON_N1, "--kind", "service", "--array", "0-19", "--restart-backoff", "1s", "--", "false"
+        ),
+        WatchedLab.cancel_all,
+    ),
+    "hangs": Fault(
+        "a disk that hangs", frozenset({"FofocaLedgerSlow n2", "FofocaStartsSlow n2"}), _hang, WatchedLab.cancel_all
+    ),
+    "cut": Fault(
+        "a network that is cut in two", frozenset({"FofocaClusterSplit", "FofocaNodeLost"}),
+        lambda lab: lab.fofoca.ok("lab", "cut", "n4"), lambda lab: lab.fofoca.ok("lab", "heal"),
+    ),
+    "killed": Fault(
+        "an agent that is killed", frozenset({"FofocaAgentDown n4"}),
+        lambda lab: lab.fofoca.ok("lab", "kill", "n4"),
+        lambda lab: lab.fofoca.ok("lab", "start", "n4"),
+    ),
+    "full": Fault(
+        "a container that fills a disk", frozenset({"FofocaNodeUnfit n2"}),
+        lambda lab: lab.submit(*ON_N2, "--", "sh", "-c", "cat /dev/zero >/fill; sleep 600"),
+        WatchedLab.cancel_all,
+    ),
+    "thrashes": Fault(
+        "a task that has too little memory", frozenset({"FofocaMemoryPressure n1"}), _thrash, WatchedLab.cancel_all
+    ),
+    "lost": Fault(
+        "a host that is lost", frozenset({"FofocaNodeLost", "FofocaAgentDown n3"}),
+        lambda lab: lab.fofoca.ok("lab", "kill", "--host", "n3"),
+        lambda lab: lab.fofoca.ok("lab", "start", "n3"),
+    ),
+    "clock": Fault(
+        "a clock that is an hour ahead", frozenset({"FofocaNodeUnfit n4"}), _put_clock_ahead, _put_clock_right
+    ),
+    "queue": Fault(
+        "a job that has room and does not start", frozenset({"FofocaQueueStuck"}), _queue, WatchedLab.cancel_all
+    ),
+}  # fmt: skip
+
+
+@contextmanager
+def watched(fofoca: CommandLine, folder: Path, pace: Pace) -> Iterator[WatchedLab]:
+    try:
+        lab = WatchedLab(fofoca, folder, pace)
+        try:
+            eventually("all agents are scraped", lab.up, 60)
+            yield lab
+        finally:
+            lab.end()
+    finally:
+        fofoca("lab", "down")
+
+
+def main() -> None:
+    fofoca = CommandLine("watched")
+    pace = Pace(for_s=10, window_s=30, long_s=5)
+    with TemporaryDirectory() as folder, watched(fofoca, Path(folder), pace) as lab:
+        for fault in FAULTS.values():
+            print(f"{fault.about}: {', '.join(_told(lab, fault)) or 'nothing tells of it'}", flush=True)
+    print(*remains_of("watched"), sep="\n")
+
+
+def _told(lab: WatchedLab, fault: Fault) -> list[str]:
+    """Make a fault, and return the alerts that came and how soon, until a while after the last one that should."""
+    before, began_s, seen = lab.fired(2), time.monotonic(), dict[str, float]()
+    fault.make(lab)
+    while (age_s := time.monotonic() - began_s) < 2 * QUIET_S and not (fault.alerts <= set(seen) and age_s > QUIET_S):
+        for alert in lab.fired(age_s) - before:
+            seen.setdefault(alert, age_s)
+        time.sleep(1)
+    fault.mend(lab)
+    deadline_s = time.monotonic() + QUIET_S
+    while lab.fired(2) and time.monotonic() < deadline_s:
+        time.sleep(1)
+    missing = [f"NOT {alert}" for alert in sorted(fault.alerts - set(seen))]
+    return [*(f"{alert} after {age_s:.0f} s" for alert, age_s in seen.items()), *missing]
+
+
+if __name__ == "__main__":
+    main()

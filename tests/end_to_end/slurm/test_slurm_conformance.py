@@ -1,0 +1,89 @@
+"""People's scripts and questions are answered as by a real Slurm, which was asked the same
+(tests/node/slurm/reference)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.end_to_end.command_line import FOFOCA
+from tests.end_to_end.slurm.accounts import User
+from tests.node.slurm.conformance import ANSWERS, CLIENTS, OF_CLIENTS, SOURCES, ask, ask_client
+from tests.references import kept, rows_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
+DOCS = Path(__file__).parents[3] / "docs" / "slurm.md"
+DIFFERS = {
+    "a node whose memory one job has": ["sinfo -h -n n3 -o '%t %C'"],
+    "memory that is asked for by the core": [
+        "squeue -h -j $held -o '%A|%a|%b|%C|%c|%D|%f|%F|%g|%h|%H|%I|%J|%j|%k|%K|%l|%m|%n|%N|%O|%y|%x'",
+    ],
+    "`scontrol requeue` of a job that ended": ["scontrol requeue $fine 2>&1 | sed 's/[0-9][0-9]*/ID/'"],
+    "what could never run": [
+        "sbatch -n 1000 --wrap true",
+        "sbatch -N 50 --wrap true",
+        "sbatch -d afterok:999999 --wrap true",
+        "sbatch -A nothere --wrap true",
+    ],
+    "an unknown `--qos`, a folder for output that is not there": [
+        "sbatch --qos=nothere --wrap true",
+        "a folder for logs that is not there",
+    ],
+    "what came after 22.05": ["start and end", "scancel 999999", "sstat -n -j 999999"],
+    "the notice of a requeue": ["requeues itself once"],
+    "components of a job": ["a heterogeneous job"],
+    "the last four digits of ids": ["a port from the id"],
+    "steps of a job with `--export=NAMES`": ["what steps see of chosen variables"],
+}
+"""Rows of the manual's table, and which answers are other ones for that reason."""
+
+
+OF_ALL_THAT_RAN = {
+    "sacct -n -X -s R -S now-1hour -E now -o jobname | sort | uniq | head -5",
+    "sshare -h -P -u $USER -o account,user",
+}
+"""Other tests run jobs in this lab, too."""
+
+
+def in_any_order(question: str, answer: str) -> list[str]:
+    """Return an answer's lines; those that are sorted begin with ids, whose lengths are this lab's."""
+    return sorted(answer.splitlines()) if "| sort" in question else answer.splitlines()
+
+
+@pytest.fixture
+def as_ana(ana: User) -> Iterator[list[str]]:
+    """The words that run a command as her, in the account that she has on the real Slurm."""
+    settings = ("account/users", f"user/{ana.name}")
+    ana.fofoca.ok("settings", "set", settings[0], "shares=1")
+    ana.fofoca.ok("settings", "set", settings[1], "account=users")
+    path = f"PATH={ana.commands}:/usr/bin:/bin"
+    yield [str(FOFOCA), "lab", "exec", "n1", "--", "runuser", "-u", ana.name, "--", "env", f"HOME={ana.home}", path]
+    ana.shell("scancel --me")
+    for name in reversed(settings):
+        ana.fofoca("settings", "remove", name)
+
+
+@pytest.mark.skipif(
+    not SOURCES, reason="FOFOCA_TEST_SOURCES names no folder with the clients (tests/node/slurm/conformance.py)"
+)
+@pytest.mark.parametrize("name", CLIENTS)
+def test_a_client_makes_the_same_of_a_lab_as_of_slurm(ana: User, as_ana: list[str], name: str) -> None:
+    made = ask_client(name, as_ana, ana.name, ana.home / "client", ana.fofoca.full_environment())
+    assert made == kept(OF_CLIENTS)[name]
+
+
+def test_scripts_and_questions_are_answered_as_by_slurm(ana: User, as_ana: list[str]) -> None:
+    answers = ask(as_ana, ana.name, ana.home / "asked", ana.fofoca.full_environment())
+    said = kept(ANSWERS)
+    other = {question for questions in DIFFERS.values() for question in questions}
+    assert set(answers) == set(said)
+    compared = said.keys() - other - OF_ALL_THAT_RAN
+    assert {each: in_any_order(each, answers[each]) for each in compared} == {
+        each: in_any_order(each, said[each]) for each in compared
+    }
+
+
+def test_the_manual_tells_of_every_difference() -> None:
+    assert set(DIFFERS) <= rows_of(DOCS)

@@ -1,0 +1,82 @@
+"""Programs see in a lab's containers what they see in Docker's, which was asked the same
+(tests/end_to_end/docker/reference)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from node.containers.runtime.factory import lxc_obstacles
+from node.lab import state
+from tests.end_to_end.command_line import CommandLine
+from tests.end_to_end.docker.conformance import ANSWERS, ask
+from tests.end_to_end.docker.images import MISSING
+from tests.end_to_end.docker.lab import LabEngine
+from tests.references import kept, rows_of
+
+pytestmark = [pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles())), pytest.mark.slow]
+DOCS = Path(__file__).parents[2] / "docs" / "images.md"
+DIFFERS = {
+    "programs that gain rights, such as `sudo`": ["plain: grep NoNewPrivs: /proc/self/status"],
+    "raw sockets and device files": [
+        "plain: grep CapEff: /proc/self/status",
+        "plain: mknod /tmp/zero c 1 5",
+        "plain: ping -c1 -w2 127.0.0.1 >/dev/null",
+        "plain: ping -c1 -w2 localhost >/dev/null",
+        "no-network: ip -o link | wc -l; ping -c1 -w2 127.0.0.1 >/dev/null",
+    ],
+    "`/dev/shm`": [
+        "plain: df -k /dev/shm | awk 'NR == 2 {print $2}'",
+        "plain: cp /bin/busybox /dev/shm/echo && /dev/shm/echo it runs there",
+    ],
+    "a user's own group": [
+        "user-by-number: grep Groups: /proc/self/status",
+        "user-and-group-by-number: id -u; id -g; grep Groups: /proc/self/status",
+        "user-and-group-by-name: id -u; id -g; grep Groups: /proc/self/status",
+        "images-user-by-number: id -u; id -g; grep Groups: /proc/self/status; echo $HOME",
+    ],
+    "mode and owner of a `tmpfs`": ["read-only-with-room: touch /tmp/x /run/x && stat -c '%a %u %n' /tmp /run"],
+    "single files, configs and secrets": [
+        "single-files: cat /etc/app/app.conf; stat -c '%a %u' /etc/app/app.conf /etc/app",
+        "secrets-and-configs: stat -c '%a %u' /run/secrets/word /etc/conf",
+    ],
+    "`sysctls` outside of `net.`": ["kernel-settings-as-a-list: cat /proc/sys/kernel/shmmni"],
+    "a script without `#!` as the command": ["command-without-a-first-line"],
+    "a process 1 that does nothing about the stop signal": ["stopped-without-a-trap"],
+}
+"""Rows of the manual's table, and which answers are other ones for that reason."""
+
+
+@pytest.fixture
+def engine(fofoca: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LabEngine]:
+    if MISSING:
+        pytest.skip(f"not installed: {', '.join(MISSING)}")
+    fofoca.ok("lab", "up", "--nodes", 1)
+    monkeypatch.setenv("FOFOCA_LAB", fofoca.lab)
+    lab = state.load()
+    assert lab is not None
+    engine = LabEngine(fofoca, lab)
+    engine.take_images(tmp_path)
+    yield engine
+    fofoca("lab", "down")
+
+
+def test_programs_see_what_they_see_in_docker(engine: LabEngine, tmp_path: Path) -> None:
+    answers, said = ask(engine, tmp_path / "asked"), kept(ANSWERS)
+    # Newer releases of systemd want core dumps, which no task has unless it asks.
+    answers["systemd"] = re.sub("Failed to set RLIMIT_CORE: .*\n", "", answers["systemd"])
+    # The image has this host's systemd, and Debian 13's resets its terminal first.
+    answers["systemd"] = answers["systemd"].removeprefix("\x1b[!p\x1b]104\x07\x1b[?7h")
+    other = {question for questions in DIFFERS.values() for question in questions}
+    assert set(answers) == set(said)
+    differing = {each for each in said if answers[each] != said[each]}
+    assert {each: (answers[each], said[each]) for each in differing - other} == {}
+    # Of a row some answers may be the same with another release of busybox.
+    assert {row for row, questions in DIFFERS.items() if differing.isdisjoint(questions)} == set()
+
+
+def test_the_manual_tells_of_every_difference_from_docker() -> None:
+    assert set(DIFFERS) <= rows_of(DOCS)

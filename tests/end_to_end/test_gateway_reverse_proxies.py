@@ -1,0 +1,392 @@
+"""The examples for front ends in docs/examples/door work, with the real programs, in front of a door."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+import h11
+import httpx
+import pytest
+import trio
+
+from node.gateway.proxy.site_request import HEADERS
+from tests.node.gateway.http_parts import (
+    PATIENCE_S,
+    Backend,
+    MemorySites,
+    RawClient,
+    RunningDoor,
+    answer,
+    backend,
+    door,
+    scripted,
+)
+
+EXAMPLES = Path(__file__).parents[2] / "docs/examples/door"
+HOST = "shimoo.com.br"
+KEY = "b:u:shimoo:1"
+WORDS = {"X-Backend": "b:u:shimoo:9", "X-User": "shimoo", "X-Memory-Limit": "9999", "X-Fofoca-Door": "answer",
+         "X-Fofoca-Token": "fof1.x", "X-Instance": "9", "X-Forwarded-For": "6.6.6.6"}  # fmt: skip
+
+
+def program(name: str) -> str:
+    path = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin:/sbin")
+    if path is None:
+        pytest.skip(f"{name} is not installed; tools/prepare-host gets those that Debian has")
+    return path
+
+
+def free_ports(count: int) -> list[int]:
+    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
+    ports = [each.getsockname()[1] for each in sockets]
+    for each in sockets:
+        each.close()
+    return ports
+
+
+async def listening(port: int, process: trio.Process) -> None:
+    with trio.fail_after(PATIENCE_S):
+        while True:
+            try:
+                await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
+            except OSError:
+                assert process.poll() is None, "it ended instead of listening"
+                await trio.sleep(0.02)
+            else:
+                return
+
+
+@asynccontextmanager
+async def running(command: list[str], ports: list[int]) -> AsyncIterator[None]:
+    """Run a server in the foreground until the test is done with it."""
+    async with trio.open_nursery() as nursery:
+        process = await nursery.start(partial(trio.run_process, command, check=False))
+        try:
+            for port in ports:
+                await listening(port, process)
+            yield
+        finally:
+            process.terminate()
+            with trio.move_on_after(PATIENCE_S, shield=True):
+                await process.wait()
+            if process.returncode is None:
+                process.kill()
+            nursery.cancel_scope.cancel()
+
+
+def certificate(folder: Path) -> None:
+    """Make one for the site's host name."""
+    files = ["-keyout", str(folder / f"{HOST}.key"), "-out", str(folder / f"{HOST}.crt")]
+    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
+    subprocess.run(["openssl", "req", "-x509", *key, *files, "-subj", f"/CN={HOST}"], check=True, capture_output=True)
+    (folder / f"{HOST}.key").chmod(0o644)  # nginx's workers read it
+
+
+def example(name: str, doors: Sequence[int]) -> str:
+    """Return it for the doors at these ports; one may stand for both of the example."""
+    text = (EXAMPLES / name).read_text()
+    return text.replace("10.0.0.1:8650", f"127.0.0.1:{doors[0]}").replace("10.0.0.2:8650", f"127.0.0.1:{doors[-1]}")
+
+
+@asynccontextmanager
+async def nginx(*doors: int, read_timeout: str = "120s") -> AsyncIterator[tuple[int, int, int]]:
+    """Run the example in front of a door; yields the ports for forwarding, for asking, and for TLS."""
+    command = program("nginx")
+    folder = Path(tempfile.mkdtemp(prefix="fofoca-nginx."))
+    folder.chmod(0o755)
+    forward, asking, tls = free_ports(3)
+    certificate(folder)
+    text = example("nginx.conf", doors).replace("proxy_read_timeout 120s;", f"proxy_read_timeout {read_timeout};")
+    text = text.replace("upstream_timeout 10s;", "upstream_timeout 1500ms;").replace(
+        "listen 8080;", f"listen 127.0.0.1:{forward};"
+    )
+    text = text.replace("listen 8081;", f"listen 127.0.0.1:{asking};")
+    text = text.replace("listen 443 ssl;", f"listen 127.0.0.1:{tls} ssl;").replace("/etc/nginx/sites", str(folder))
+    places = "".join(f"{each}_temp_path {folder};\n" for each in ("proxy", "fastcgi", "uwsgi", "scgi", "client_body"))
+    text = text.replace("http {", f"http {{\naccess_log off;\n{places}", 1)
+    text = f"daemon off;\npid {folder}/pid;\n" + text.replace("processes auto", "processes 1")
+    shutil.copy(EXAMPLES / "fofoca-words.conf", folder)
+    (folder / "nginx.conf").write_text(text)
+    whole = [command, "-p", str(folder), "-e", f"{folder}/errors", "-c", f"{folder}/nginx.conf"]
+    try:
+        async with running(whole, [forward, asking, tls]):
+            yield forward, asking, tls
+    finally:
+        shutil.rmtree(folder)
+
+
+@asynccontextmanager
+async def haproxy(*doors: int) -> AsyncIterator[int]:
+    """Run the example in front of a door; yields its port."""
+    command = program("haproxy")
+    (port,) = free_ports(1)
+    text = example("haproxy.cfg", doors).replace("bind :8080", f"bind 127.0.0.1:{port}")
+    with tempfile.TemporaryDirectory(prefix="fofoca-haproxy.") as folder:
+        (Path(folder) / "haproxy.cfg").write_text(text)
+        async with running([command, "-db", "-q", "-f", f"{folder}/haproxy.cfg"], [port]):
+            yield port
+
+
+@asynccontextmanager
+async def caddy(*doors: int) -> AsyncIterator[int]:
+    """Run the example in front of a door, with certificates of its own making; yields its port for TLS."""
+    command = program("caddy")
+    port, plain = free_ports(2)
+    text = example("Caddyfile", doors).replace("\ttls {", "\ttls internal {")
+    own = f"admin off\nhttp_port {plain}\nhttps_port {port}\nskip_install_trust\nauto_https disable_redirects\n"
+    with tempfile.TemporaryDirectory(prefix="fofoca-caddy.") as folder:
+        (Path(folder) / "Caddyfile").write_text(text.replace("{\n", "{\n" + own, 1))
+        whole = ["env", f"XDG_DATA_HOME={folder}", f"HOME={folder}", command, "run", "--config", f"{folder}/Caddyfile"]
+        async with running(whole, [port]):
+            yield port
+
+
+@asynccontextmanager
+async def traefik(*doors: int) -> AsyncIterator[int]:
+    """Run the example in front of a door; yields its port."""
+    command = program("traefik")
+    (port,) = free_ports(1)
+    text = example("traefik.yml", doors)
+    with tempfile.TemporaryDirectory(prefix="fofoca-traefik.") as folder:
+        (Path(folder) / "fofoca.yml").write_text(text)
+        options = [f"--entryPoints.web.address=127.0.0.1:{port}", f"--providers.file.filename={folder}/fofoca.yml"]
+        async with running([command, *options], [port]):
+            with trio.fail_after(PATIENCE_S):  # it listens before it has read its routes
+                while b"page not found" in (await get(port, host="other.example")).content:
+                    await trio.sleep(0.1)
+            yield port
+
+
+async def get(port: int, path: str = "/", host: str = HOST, **more: object) -> httpx.Response:
+    async with httpx.AsyncClient(timeout=PATIENCE_S, trust_env=False) as client:
+        headers = {"Host": host, **WORDS}
+        return await client.request("GET", f"http://127.0.0.1:{port}{path}", headers=headers, **more)  # type: ignore[arg-type]
+
+
+async def visit(port: int, host: str, path: str = "/a?b=c") -> httpx.Response:
+    """Ask by TLS, whoever vouches for the certificate."""
+    async with httpx.AsyncClient(timeout=PATIENCE_S, trust_env=False, verify=False) as client:
+        request = client.build_request("GET", f"https://127.0.0.1:{port}{path}", headers={"Host": host, **WORDS})
+        request.extensions["sni_hostname"] = host
+        return await client.send(request)
+
+
+@asynccontextmanager
+async def platform(**settings: object) -> AsyncIterator[tuple[RunningDoor, Backend]]:
+    """A door whose front end is this host, and an application that is asleep."""
+    sites = MemorySites(start_s=0.3)
+    async with backend() as behind, door(sites, front_ends=("127.0.0.1/32",), **settings) as front:
+        sites.ports[KEY] = behind.port
+        yield front, behind
+
+
+async def forwards(port: int, front: RunningDoor, behind: Backend) -> None:
+    """A visitor's request through a front end starts the site that the front end says, and no other."""
+    cold = await get(port, "/a?b=c")
+    assert (cold.status_code, cold.headers["x-fofoca-cold-start"]) == (200, "1")
+    assert cold.json()["target"] == "/a?b=c"
+    seen = behind.headers()
+    assert (seen["x-forwarded-for"], seen["x-forwarded-host"]) == ("127.0.0.1, 127.0.0.1", HOST)
+    warm = await get(port, content=b"x" * 300_000)
+    assert (warm.status_code, warm.json()["bytes"]) == (200, 300_000)
+    assert "x-fofoca-cold-start" not in warm.headers
+    assert list(front.sites.views) == [KEY]
+    assert "x-backend-address" not in warm.headers
+    unknown = await get(port, host="other.example")
+    assert unknown.status_code == 404
+    assert unknown.headers["content-type"] == "application/problem+json"
+
+
+async def test_nginx_sends_requests_through_the_door() -> None:
+    async with platform() as (front, behind), nginx(front.port) as (port, _, _):
+        await forwards(port, front, behind)
+
+
+async def test_nginx_ends_tls_with_each_sites_own_certificate() -> None:
+    async with platform() as (front, behind), nginx(front.port) as (_, _, port):
+        assert (await visit(port, HOST)).status_code == 200
+        assert behind.headers()["x-forwarded-proto"] == "https"
+        with pytest.raises(httpx.ConnectError):
+            await visit(port, "other.example")
+
+
+async def test_haproxy_sends_requests_through_the_door() -> None:
+    async with platform() as (front, behind), haproxy(front.port) as port:
+        await forwards(port, front, behind)
+
+
+async def test_traefik_sends_requests_through_the_door() -> None:
+    async with platform() as (front, behind), traefik(front.port) as port:
+        await forwards(port, front, behind)
+
+
+async def test_caddy_gets_certificates_for_sites_alone_and_sends_requests_through_the_door() -> None:
+    async with platform() as (front, behind), caddy(front.port) as port:
+        with pytest.raises(httpx.ConnectError):
+            await visit(port, HOST)
+        front.sites.add(KEY, HOST, behind.port, "asleep")
+        answered = await visit(port, HOST)
+        assert (answered.status_code, answered.headers["x-fofoca-cold-start"]) == (200, "1")
+        assert answered.json()["target"] == "/a?b=c"
+        assert behind.headers()["x-forwarded-proto"] == "https"
+        assert list(front.sites.views) == [KEY]
+
+
+async def test_nginx_asks_the_door_and_proxies_by_itself() -> None:
+    async with platform() as (front, behind), nginx(front.port) as (_, port, _):
+        answered = await get(port, "/a?b=c", content=b"x" * 300_000)
+        assert answered.status_code == 200
+        assert (answered.json()["target"], answered.json()["bytes"]) == ("/a?b=c", 300_000)
+        # The request itself did not go through the door, the question did.
+        assert not {"via", "x-fofoca-door", "x-fofoca-token", *HEADERS} & set(behind.headers())
+        assert front.counts.answered == 1
+        assert list(front.sites.views) == [KEY]
+
+
+async def test_nginx_passes_on_what_the_door_refuses_when_asked() -> None:
+    async with platform(hold_s=0.0) as (front, _), nginx(front.port) as (_, port, _):
+        unknown = await get(port, host="other.example", content=b"x" * 300_000)
+        assert (unknown.status_code, unknown.json()["type"]) == (404, "urn:fofoca:problem:unknown-host")
+        front.sites.start_s = 60.0
+        answered = await get(port)
+        assert (answered.status_code, answered.headers["retry-after"]) == (503, "2")
+
+
+async def talks_by_websocket(port: int, quiet_s: float = 0.0) -> None:
+    client = RawClient(await trio.open_tcp_stream("127.0.0.1", port))
+    await client.send(
+        f"GET /chat HTTP/1.1\r\nHost: {HOST}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n".encode()
+    )
+    received = b""
+    with trio.fail_after(PATIENCE_S):
+        while b"\r\n\r\n" not in received:
+            received += await client.stream.receive_some(65_536)
+        assert received.startswith(b"HTTP/1.1 101 ")
+        await trio.sleep(quiet_s)
+        await client.send(b"raw")
+        assert await client.stream.receive_some(65_536) == b"RAW"
+
+
+async def upgraded(_: Backend, __: h11.Connection, stream: trio.SocketStream) -> None:
+    await stream.send_all(
+        b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"
+    )
+    while data := await stream.receive_some(65_536):
+        await stream.send_all(data.upper())
+    raise trio.BrokenResourceError
+
+
+async def test_websockets_pass_haproxy_and_the_door() -> None:
+    async with platform() as (front, behind), haproxy(front.port) as port:
+        behind.answering = upgraded
+        await talks_by_websocket(port)
+
+
+async def test_websockets_pass_nginx_and_may_be_quiet_for_longer_than_a_request() -> None:
+    async with platform() as (front, behind), nginx(front.port, read_timeout="1s") as ports:
+        behind.answering = upgraded
+        async with trio.open_nursery() as nursery:
+            for port in ports[:2]:
+                nursery.start_soon(talks_by_websocket, port, 1.5)
+
+
+async def test_an_answer_with_a_large_head_passes_nginx() -> None:
+    """One that does not would count as the door's failure, and end all sites for a while."""
+
+    async def large(_: Backend, connection: h11.Connection, stream: trio.SocketStream) -> None:
+        await answer(connection, stream, b"{}", X_Large="x" * 60_000)
+
+    async with platform() as (front, behind), nginx(front.port) as (forward, asking, _):
+        behind.answering = large
+        for port in (forward, asking):
+            answered = await get(port)
+            assert (answered.status_code, len(answered.headers["x-large"])) == (200, 60_000)
+
+
+OK = b"HTTP/1.1 200 OK\r\nConnection: close\r\n"
+HOSTILE = {
+    "/large": OK + b"X-Large: " + b"x" * 60_000 + b"\r\n\r\n",
+    "/too-large": OK + b"X-Large: " + b"x" * 70_000 + b"\r\n\r\n",
+    "/many": OK + b"Set-Cookie: a=b\r\n" * 500 + b"\r\n",
+    "/twice": OK + b"Content-Length: 1\r\nContent-Length: 2\r\nLocation: a\r\nLocation: b\r\n\r\nxx",
+    "/early": b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n" + OK + b"Content-Length: 0\r\n\r\n",
+    "/failing": b"HTTP/1.1 503 No\r\nConnection: close\r\n\r\n",
+    "/nonsense": b"\x00\xff nonsense\r\n\r\n",
+    "/dies": b"",
+    "/dies-later": OK + b"Content-Length: 100\r\n\r\nhalf",
+    "/slow": b"",
+}
+
+
+async def hostile(stream: trio.SocketStream) -> None:
+    if words := (await stream.receive_some(65_536)).decode().split():
+        await trio.sleep(1.5 * (words[1] == "/slow"))
+        await stream.send_all(HOSTILE[words[1]])
+    await stream.aclose()
+
+
+@asynccontextmanager
+async def front_end(name: str, *doors: int) -> AsyncIterator[int]:
+    """Run an example; yields the port where it sends requests through the doors."""
+    if name == "nginx":
+        async with nginx(*doors, read_timeout="1s") as (port, _, _):
+            yield port
+    else:
+        async with {"haproxy": haproxy, "traefik": traefik, "caddy": caddy}[name](*doors) as port:
+            yield port
+
+
+@pytest.mark.parametrize("name", ["nginx", "haproxy", "traefik", "caddy"])
+async def test_no_hostile_page_no_dying_application_and_no_lost_door_takes_other_sites_down(name: str) -> None:
+    async def status(host: str, path: str = "/") -> int:
+        return (await (visit(port, host, path) if name == "caddy" else get(port, path, host))).status_code
+
+    async with (
+        platform() as (front, behind),
+        door(front.sites, front_ends=("127.0.0.1/32",)) as second,
+        scripted(hostile) as bad,
+        front_end(name, front.port, second.port) as port,
+    ):
+        front.sites.add(KEY, HOST, behind.port)
+        front.sites.add("b:u:evil:1", "evil.example", bad)
+        for path in HOSTILE:
+            with suppress(httpx.TransportError):  # its own visitor may get anything
+                await status("evil.example", path)
+            assert [await status(HOST) for _ in range(2)] == [200] * 2, path
+        front.scope.cancel()
+        assert [await status(HOST) for _ in range(6)] == [200] * 6
+
+
+def test_the_examples_are_sound_as_they_are() -> None:
+    """What a user copies is what these programs take, but for addresses."""
+    checked = subprocess.run(
+        [program("haproxy"), "-c", "-f", str(EXAMPLES / "haproxy.cfg")], capture_output=True, text=True, check=False
+    )
+    assert checked.returncode == 0, checked.stderr
+    assert "[WARNING]" not in checked.stderr
+
+
+async def test_every_word_of_the_door_is_said_or_emptied() -> None:
+    """A new header of a wish must not be one that visitors can send through the examples."""
+    nginx_text = (EXAMPLES / "fofoca-words.conf").read_text().lower()
+    haproxy_text = (EXAMPLES / "haproxy.cfg").read_text()
+    to_containers = (EXAMPLES / "nginx.conf").read_text().lower()
+    caddy_text = (EXAMPLES / "Caddyfile").read_text().lower()
+    traefik_text = (EXAMPLES / "traefik.yml").read_text().lower()
+    for header in (*HEADERS, "x-fofoca-token", "x-fofoca-door"):
+        assert f'\n          {header}: ""\n' in traefik_text, header
+        assert header.startswith("x-fofoca-") or f"request_header -{header}\n" in caddy_text, header
+        assert f"proxy_set_header {header} " in nginx_text, header
+        assert f'proxy_set_header {header} "";' in to_containers, header
+    for header in HEADERS:
+        assert header.removeprefix("x-") in haproxy_text.split("^x-(")[1].split(")$")[0].split("|"), header

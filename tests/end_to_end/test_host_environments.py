@@ -1,0 +1,279 @@
+"""Hosts as operators have them: firewalls, name servers, links. The table in docs/installing.md has a row for each.
+
+Each is made on the first node of one lab, by the real program or by the very rules that it loads. Then its tasks reach
+what they should, by themselves or once the lines were typed that `fofoca node check` names.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from node.cli.connect import IN_LAB
+from node.containers.runtime.factory import lxc_obstacles
+from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.lxc,
+    pytest.mark.root,
+    pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles())),
+]
+SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "24M", "--constraint", "node=n1")
+SERVE = "mkdir /tmp/www; echo page >/tmp/www/index.html; exec httpd -f -p 80 -h /tmp/www"
+OUTSIDE, OTHER = "10.78.0.200", "10.78.0.201"
+"""Addresses that are no node's."""
+OWN_ETC = """
+mkdir -p /run/own && mount -t tmpfs own /run/own && mkdir /run/own/etc /run/own/work
+mount -t overlay -o lowerdir=/etc,upperdir=/run/own/etc,workdir=/run/own/work own /etc
+"""
+"""What firewalls and network managers write there is this node's alone."""
+LOOK = f"""
+(timeout 1 nslookup job-$1.fofoca >/dev/null 2>&1 && echo names) &
+(timeout 1 nc {OUTSIDE} 9 2>&1 </dev/null | grep -q refused && echo elsewhere) &
+(timeout 1 wget -qO- http://$2 >/dev/null && echo neighbours) &
+wait
+"""
+EVERYTHING = {"names", "elsewhere", "neighbours", "visitors", "nodes", "forwarded"}
+
+
+class Host:
+    """The first node of a lab, with two tasks on it; the first one has visitors."""
+
+    def __init__(self, lab: CommandLine) -> None:
+        self.lab = lab
+        lab.ok("lab", "up", "--nodes", 2, timeout_s=60)
+        record = json.loads((Path("/run") / f"fofoca-lab-{lab.lab}" / "lab.json").read_text())["nodes"][0]
+        self._enter = ["nsenter", "-t", str(record["keeper_pid"]), "-m", "-n", "-p", "-u", "--"]
+        self.types(OWN_ETC)
+        for address in (OUTSIDE, OTHER):
+            self.at("fab", "ip", "address", "add", f"{address}/24", "dev", "fab0")
+        self.job = lab.submit(*SMALL, "--publish", "8088:80", "--", "sh", "-c", SERVE)
+        neighbour = lab.submit(*SMALL, "--", "sh", "-c", SERVE)
+        remote = (*SMALL[:-1], "node=n2", "--publish", "8089:80")
+        lab.ok("service", "deploy", "remote", *remote, "--", "sh", "-c", SERVE)
+        eventually("both run", lambda: all(lab.task(each)["addresses"] for each in (self.job, neighbour)))
+        self.address, self.neighbour = (lab.task(each)["addresses"][0] for each in (self.job, neighbour))
+
+    def types(self, line: str) -> str:
+        """What a line prints that this host's root types."""
+        environment = {**self.lab.full_environment(), IN_LAB: "n1"}
+        done = subprocess.run(
+            [*self._enter, "sh", "-ec", line], env=environment, capture_output=True, text=True, timeout=60, check=False
+        )
+        assert done.returncode == 0, (line, done.stdout, done.stderr)
+        return done.stdout
+
+    def at(self, name: str, *words: str) -> str:
+        """What a command prints in another network of the lab."""
+        inside = ["ip", "netns", "exec", f"fofoca-{self.lab.lab}-{name}", *words]
+        return subprocess.run(inside, capture_output=True, text=True, timeout=20, check=False).stdout
+
+    def inside(self, line: str, *words: object) -> str:
+        return self.lab("exec", self.job, "--", "sh", "-c", line, "sh", *words).out
+
+    def reaches(self) -> set[str]:
+        """What works for the first task just now."""
+        said = self.inside(LOOK, self.job, self.neighbour).split()
+        for name, place in (("visitors", "10.78.0.1:8088"), ("nodes", self.address)):
+            if self.at("n2", "curl", "-sm", "1", f"http://{place}") == "page\n":
+                said.append(name)
+        if self.at("fab", "curl", "-sm", "1", "http://10.78.0.1:8089") == "page\n":
+            said.append("forwarded")
+        return set(said)
+
+    def is_well(self) -> None:
+        eventually("all is reached", lambda: self.reaches() == EVERYTHING)
+
+    def lacks(self) -> dict[str, str]:
+        """What `fofoca node check` says of its firewall, each with the line to type."""
+        said = json.loads(self.types(f"{FOFOCA} node check --json || true"))
+        return {each["name"]: each["fix"] for each in said if "firewall" in each["name"] and each["severity"] != "ok"}
+
+
+@pytest.fixture(scope="module")
+def host(fofoca: CommandLine) -> Iterator[Host]:
+    yield Host(fofoca)
+    fofoca("lab", "down")
+
+
+class Firewall(NamedTuple):
+    """`closes`: what does not work any more until the lines were typed."""
+
+    program: str
+    begin: str
+    end: str
+    closes: frozenset[str]
+
+
+FIREWALLS = {
+    "ufw": Firewall("ufw", "ufw --force enable", "ufw --force disable", frozenset(EVERYTHING)),
+    "firewalld": Firewall(
+        "firewalld",
+        """
+        mkdir -p /run/own/dbus /run/dbus && mount --bind /run/own/dbus /run/dbus
+        dbus-daemon --system --fork --nopidfile --print-pid >/run/own/dbus.pid
+        setsid firewalld --nofork --nopid >/dev/null 2>&1 & echo $! >/run/own/firewalld.pid
+        until firewall-cmd --state >/dev/null 2>&1; do sleep 0.05; done
+        """,
+        "kill $(cat /run/own/firewalld.pid) $(cat /run/own/dbus.pid); nft flush ruleset",
+        frozenset(EVERYTHING - {"visitors", "forwarded"}),
+    ),
+    "nftables.conf": Firewall(
+        "nft",
+        "nft 'table inet own { chain in { type filter hook input priority 0; ct state established accept; drop; }; "
+        "chain on { type filter hook forward priority 0; policy drop; ct state established accept; }; }'",
+        "nft delete table inet own",
+        frozenset(EVERYTHING),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", FIREWALLS)
+def test_a_firewall_lets_tasks_through_once_the_lines_are_typed_that_node_check_names(host: Host, name: str) -> None:
+    firewall = FIREWALLS[name]
+    if shutil.which(firewall.program, path="/usr/sbin:/usr/bin") is None:
+        pytest.skip(f"{firewall.program} is not installed; tools/prepare-host gets it")
+    host.types(firewall.begin)
+    try:
+        assert not host.reaches() & firewall.closes
+        lines = host.lacks()
+        assert [*lines] == ["firewall, input", "firewall, forward", "firewall, nodes"]
+        for line in dict.fromkeys(lines.values()):
+            host.types(line)
+        host.is_well()
+        assert host.lacks() == {}
+    finally:
+        host.types(firewall.end)
+
+
+DOCKERS = """*filter
+:FORWARD DROP [0:0]
+:DOCKER - [0:0]
+:DOCKER-ISOLATION-STAGE-1 - [0:0]
+:DOCKER-ISOLATION-STAGE-2 - [0:0]
+:DOCKER-USER - [0:0]
+-A FORWARD -j DOCKER-USER
+-A FORWARD -j DOCKER-ISOLATION-STAGE-1
+-A FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+-A FORWARD -o docker0 -j DOCKER
+-A FORWARD -i docker0 ! -o docker0 -j ACCEPT
+-A FORWARD -i docker0 -o docker0 -j ACCEPT
+-A DOCKER-ISOLATION-STAGE-1 -i docker0 ! -o docker0 -j DOCKER-ISOLATION-STAGE-2
+-A DOCKER-ISOLATION-STAGE-1 -j RETURN
+-A DOCKER-ISOLATION-STAGE-2 -o docker0 -j DROP
+-A DOCKER-ISOLATION-STAGE-2 -j RETURN
+-A DOCKER-USER -j RETURN
+COMMIT
+"""
+"""What iptables-save prints beside a Docker 20.10 that was just started."""
+LIBVIRTS = """*filter
+:LIBVIRT_FWI - [0:0]
+:LIBVIRT_FWO - [0:0]
+:LIBVIRT_FWX - [0:0]
+:LIBVIRT_INP - [0:0]
+-A INPUT -j LIBVIRT_INP
+-A FORWARD -j LIBVIRT_FWX
+-A FORWARD -j LIBVIRT_FWI
+-A FORWARD -j LIBVIRT_FWO
+-A LIBVIRT_FWI -d 192.168.122.0/24 -o virbr0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+-A LIBVIRT_FWI -o virbr0 -j REJECT --reject-with icmp-port-unreachable
+-A LIBVIRT_FWO -s 192.168.122.0/24 -i virbr0 -j ACCEPT
+-A LIBVIRT_FWO -i virbr0 -j REJECT --reject-with icmp-port-unreachable
+-A LIBVIRT_FWX -i virbr0 -o virbr0 -j ACCEPT
+-A LIBVIRT_INP -i virbr0 -p udp -m udp --dport 53 -j ACCEPT
+-A LIBVIRT_INP -i virbr0 -p tcp -m tcp --dport 53 -j ACCEPT
+-A LIBVIRT_INP -i virbr0 -p udp -m udp --dport 67 -j ACCEPT
+-A LIBVIRT_INP -i virbr0 -p tcp -m tcp --dport 67 -j ACCEPT
+COMMIT
+"""
+"""Likewise, beside libvirt 9.0 with its default network."""
+DOCKERS_CONTAINER = """
+ip link add docker0 type bridge; ip address add 172.17.0.1/16 dev docker0; ip link set docker0 up
+ip netns add inner; ip link add dk0 type veth peer name eth0 netns inner; ip link set dk0 master docker0 up
+ip -n inner address add 172.17.0.2/16 dev eth0; ip -n inner link set eth0 up
+ip -n inner route add default via 172.17.0.1
+"""
+
+
+def test_rules_of_docker_and_libvirt_let_tasks_through_but_not_to_dockers_own_containers(
+    host: Host,
+) -> None:
+    if shutil.which("iptables-restore", path="/usr/sbin") is None:
+        pytest.skip("no iptables; tools/prepare-host gets it")
+    ask = "timeout 1 nc 172.17.0.2 9 2>&1 </dev/null | grep refused"
+    host.types(DOCKERS_CONTAINER)
+    try:
+        eventually("its container is there", lambda: "refused" in host.inside(ask))
+        for rules in (LIBVIRTS, DOCKERS):
+            host.types(f"iptables-restore --noflush <<'END'\n{rules}END\n")
+        host.is_well()
+        assert host.inside(ask) == ""
+        assert host.lacks() == {}
+    finally:
+        host.types("nft flush ruleset; ip link delete docker0; ip netns delete inner")
+
+
+def test_names_are_answered_beside_a_name_server_that_has_port_53_at_all_addresses(host: Host) -> None:
+    host.lab.ok("lab", "kill", "n1")
+    host.types("dnsmasq -C /dev/null --no-hosts --pid-file=/run/own/dnsmasq.pid")
+    host.lab.ok("lab", "start", "n1")
+    host.is_well()
+    assert "udp dport 53 " not in host.types("nft list ruleset"), "they are answered at another port"
+    host.types("kill $(cat /run/own/dnsmasq.pid)")
+
+
+def test_names_are_asked_of_the_servers_that_the_host_has_now(host: Host, tmp_path: Path) -> None:
+    """As a DHCP client and a VPN change them: in place, by another file, by a link, with one that is silent."""
+    pids = [tmp_path / "0", tmp_path / "1"]
+    for number, address in enumerate((OUTSIDE, OTHER)):
+        options = ["-C", "/dev/null", "--no-hosts", "--no-resolv", "--bind-interfaces", f"--pid-file={pids[number]}"]
+        host.at("fab", "dnsmasq", *options, f"--listen-address={address}", f"--address=/host.example/192.0.2.{number}")
+    try:
+        for line, answer in (
+            (f"echo nameserver {OUTSIDE} >/etc/resolv.conf", "192.0.2.0"),
+            (f"echo nameserver {OTHER} >/etc/new; mv /etc/new /etc/resolv.conf", "192.0.2.1"),
+            (f"echo nameserver {OUTSIDE} >/run/own/vpn; ln -sf /run/own/vpn /etc/resolv.conf", "192.0.2.0"),
+            (f"printf 'nameserver 10.78.0.99\\nnameserver {OTHER}\\n' >/run/own/vpn", "192.0.2.1"),
+        ):
+            host.types(line)
+            assert answer in host.inside("nslookup -type=a host.example"), line
+    finally:
+        for pid in pids:
+            subprocess.run(["kill", pid.read_text().strip()], check=False)
+
+
+SEGMENTS = f"""
+import socket
+server = socket.create_server(("{OUTSIDE}", 7777))
+print(flush=True)
+print(server.accept()[0].getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG))
+"""
+
+
+def test_others_send_no_packets_to_tasks_that_the_hosts_link_can_t_carry(host: Host) -> None:
+    """Where nobody tells senders that their packets are too large, as behind many VPNs and clouds."""
+    host.types("ip link set up0 mtu 1300")
+    inside = ["ip", "netns", "exec", f"fofoca-{host.lab.lab}-fab", "python3", "-c", SEGMENTS]
+    with subprocess.Popen(inside, stdout=subprocess.PIPE, text=True) as server:
+        assert server.stdout is not None
+        server.stdout.readline()
+        host.inside(f"nc {OUTSIDE} 7777 </dev/null")
+        assert int(server.stdout.read()) <= 1260
+    host.types("ip link set up0 mtu 1500")
+
+
+def test_tasks_go_on_where_ipv6_is_switched_off_or_leads_nowhere(host: Host) -> None:
+    """As VPN clients do it for all links."""
+    host.types("sysctl -qw net.ipv6.conf.all.disable_ipv6=1")
+    host.is_well()
+    eventually("tasks have it among them", lambda: "inet6 fd77:" in host.types("ip address show dev br0"))
+    host.lab.ok("run", *SMALL, "--", "true")
+    assert "unreachable" in host.inside("timeout 3 nc 2001:db8::9 80 2>&1 </dev/null"), "at once, not after a time-out"
+    host.types("sysctl -qw net.ipv6.conf.all.disable_ipv6=0")

@@ -1,0 +1,37 @@
+"""Installed by pip from the repository, as pipx and uv do, Fofoca runs a job far from the checkout."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from node.base.version import version
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git repository")
+def test_the_main_job_runs_outside_the_checkout(tmp_path):
+    subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
+    install = ["pip", "install", "--quiet", "--disable-pip-version-check", f"git+file://{ROOT}"]
+    subprocess.run([tmp_path / "venv/bin/python", "-m", *install], check=True)
+    clean = {name: value for name, value in os.environ.items() if not name.startswith(("FOFOCA", "PYTHON"))}
+
+    def fofoca(*words):
+        command = [tmp_path / "venv/bin/fofoca", *words]
+        done = subprocess.run(
+            command, cwd=tmp_path, env={**clean, "FOFOCA_LAB": "elsewhere"}, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    assert fofoca("version") == f"fofoca {version()}\n"
+    try:
+        fofoca("lab", "up", "--nodes", "1")
+        image = ["--image", "busybox"] if os.geteuid() == 0 else []
+        assert fofoca("run", *image, "--", "echo", "hello") == "hello\n"
+    finally:
+        fofoca("lab", "down")

@@ -1,0 +1,87 @@
+"""Opening a runtime: what is chosen, and what is said where it can't be."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from node.containers.runtime import supervisor
+from node.containers.runtime.errors import UnavailableError
+from node.containers.runtime.factory import lxc_obstacles, open_runtime
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.lxc.shared_files import SHARED_FILTER
+from node.containers.runtime.spec import ContainerSpec
+
+needs_lxc = pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles()))
+
+
+async def test_plain_processes_work_for_everybody(tmp_path: Path) -> None:
+    runtime = await open_runtime("process", tmp_path)
+    assert runtime.name == "process"
+    assert runtime.features == frozenset()
+
+
+@pytest.mark.lxc
+@needs_lxc
+async def test_a_directory_that_mapped_users_may_not_pass_is_named(tmp_path: Path) -> None:
+    closed = tmp_path / "closed"
+    closed.mkdir()
+    closed.chmod(0o700)
+    tmp_path.chmod(0o711)
+    with pytest.raises(UnavailableError, match=r"chmod o\+x /"):
+        await open_runtime("lxc", closed / "run", f"fofoca-test-{os.getpid()}")
+
+
+async def test_what_stands_against_lxc_is_said_with_its_remedy(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    supervisor.build(tmp_path / "bin")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert any("install the package lxc" in obstacle for obstacle in lxc_obstacles())
+    with pytest.raises(UnavailableError, match="lxc-execute is not installed"):
+        await open_runtime("lxc", tmp_path)
+    assert (await open_runtime("auto", tmp_path)).name == "process"
+
+
+async def test_tasks_of_a_node_with_containers_never_run_without_one_by_themselves(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """They would run as root, with all that the agent may."""
+    (tmp_path / SHARED_FILTER).touch()  # what a runtime of containers leaves until it is purged
+    supervisor.build(tmp_path / "bin")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(UnavailableError, match=r"lxc-execute is not installed.*runtime\.kind"):
+        await open_runtime("auto", tmp_path)
+    assert (await open_runtime("process", tmp_path)).name == "process"
+
+
+@pytest.mark.lxc
+@needs_lxc
+async def test_no_agent_ends_the_containers_of_another_one(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    """Their control groups may have the same name, as by default, or one be below the other's, as in the manual."""
+    folders = [Path(tempfile.mkdtemp(prefix="fofoca-other.")) for _ in "ab"]
+    for each in folders:
+        each.chmod(0o711)
+    groups = lxc_runtime._cgroups.root
+    above = await open_runtime("lxc", folders[0], f"{groups}-above")
+    below = await open_runtime("lxc", folders[1], f"{groups}-above/n1")
+    own = f"{os.getpid()}.1.1"  # its agent is found by its name, which other tests' containers must not have meanwhile
+    try:
+        for name, runtime in ((own, lxc_runtime), ("2.1.1", below)):
+            spec = ContainerSpec(name=name, argv=("sleep", "600"), rootfs=busybox_image, user_base=300_000)
+            await runtime.prepare(spec)
+            await runtime.start(spec)
+        with pytest.raises(
+            UnavailableError, match=rf"of another agent.* {lxc_runtime._root}; set runtime\.cgroup_root"
+        ):
+            await open_runtime("lxc", folders[0], groups)
+        assert await above.recover() == []
+        await above.purge()
+        assert lxc_runtime.usage()[own].pids
+        assert below.usage()["2.1.1"].pids
+    finally:
+        await below.purge()
+    for each in folders:
+        shutil.rmtree(each)

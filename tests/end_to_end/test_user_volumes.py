@@ -1,0 +1,229 @@
+"""Users' own volumes: made by naming them, found again by whatever names them later, and never looked for elsewhere."""
+
+from __future__ import annotations
+
+import io
+import re
+import shutil
+import subprocess
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from node.containers.runtime.factory import lxc_obstacles
+from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
+
+pytestmark = pytest.mark.skipif(bool(lxc_obstacles()), reason="; ".join(lxc_obstacles()))
+
+COMPOSE = """
+name: {project}
+services:
+  db:
+    image: busybox
+    command: sh -c "echo {project} >>/var/lib/db/who; sleep 1000"
+    volumes: ["data:/var/lib/db"]
+    mem_limit: 32m
+volumes:
+  data:
+"""
+
+
+@pytest.fixture(scope="module")
+def lab(fofoca: CommandLine) -> Iterator[CommandLine]:
+    fofoca.ok("lab", "up", "--nodes", 3)
+    yield fofoca
+    fofoca("lab", "down")
+
+
+def user(lab: CommandLine, name: str) -> CommandLine:
+    return CommandLine(lab.lab, {"FOFOCA_TOKEN": lab.ok("token", "create", name, "--role", "user").out.strip()})
+
+
+def on_volume(who: CommandLine, volume: str, line: str) -> str:
+    secret = ("--secret", "word=$HOME")  # sealed before a node is looked for
+    return who.ok("run", "--image", "busybox", "--volume", f"{volume}:/data", *secret, "--", "sh", "-c", line).out
+
+
+def volumes(who: CommandLine) -> dict[str, str]:
+    return {each["name"]: each["node"] for each in who.ok("volume", "ls", "--json").json}
+
+
+def test_what_names_a_volume_finds_what_was_written_and_nobody_else_does(lab: CommandLine) -> None:
+    ana, bo = user(lab, "ana"), user(lab, "bo")
+    on_volume(ana, "data", "echo ana >/data/x")
+    assert on_volume(ana, "data", "cat /data/x; hostname").startswith("ana\n")
+    assert on_volume(bo, "data", "ls /data") == ""
+    assert (list(volumes(ana)), list(volumes(bo))) == (["data"], ["data"])
+    assert "only operators may act on behalf of ana" in bo("volume", "rm", "data", "--owner", "ana").err
+    assert bo.ok("volume", "ls", "--owner", "ana", "--json").json == []
+    bo.ok("volume", "rm", "data")
+    assert (list(volumes(ana)), list(volumes(bo))) == (["data"], [])
+
+
+def test_a_volume_moves_as_a_tar_and_is_not_deleted_while_it_is_used(lab: CommandLine) -> None:
+    cleo = user(lab, "cleo")
+    on_volume(cleo, "moving", "mkdir /data/d; echo kept >/data/d/x")
+    job = cleo.submit("--image", "busybox", "--volume", "moving:/data", "--", "sleep", 300)
+    eventually("it runs", lambda: cleo.job(job)["state"] == "running")
+    refused = cleo("volume", "rm", "moving")
+    assert refused.code != 0
+    assert f"used by {job}.0" in refused.err
+    cleo.ok("cancel", job)
+    eventually("it ended", lambda: cleo.job(job)["state"] == "cancelled")
+    command = [FOFOCA, "volume", "export", "moving"]
+    written = subprocess.run(command, env=cleo.full_environment(), capture_output=True, check=True).stdout
+    with tarfile.open(fileobj=io.BytesIO(written)) as tar:
+        assert "./d/x" in tar.getnames()
+    eventually("deleted", lambda: cleo("volume", "rm", "moving").code == 0)
+    subprocess.run([*command[:2], "import", "moving"], env=cleo.full_environment(), input=written, check=True)
+    assert on_volume(cleo, "moving", "cat /data/d/x") == "kept\n"
+
+
+def test_compose_projects_have_volumes_of_their_own(lab: CommandLine, tmp_path: Path) -> None:
+    for project in ("one", "two"):
+        (tmp_path / "compose.yaml").write_text(COMPOSE.format(project=project))
+        assert "warning" not in lab.ok("service", "deploy", "--file", tmp_path / "compose.yaml").err
+    assert {"one_data", "two_data"} <= set(volumes(lab))
+    for project in ("one", "two"):
+        assert lab.ok("exec", f"{project}-db", "--", "cat", "/var/lib/db/who").out == f"{project}\n"
+        lab.ok("service", "rm", f"{project}-db")
+
+
+def test_a_job_waits_for_the_node_that_has_its_volume(lab: CommandLine) -> None:
+    on_volume(lab, "far", "echo here >/data/x")
+    node = volumes(lab)["far"]
+    lab.ok("lab", "kill", node, "--host")
+    other = next(name for name in ("n1", "n2", "n3") if name != node)
+    eventually("it is known to be gone", lambda: lab.nodes()[node]["state"] == "failed", 60)
+    there = ("lab", "exec", other, "--", "fofoca")
+    job = int(lab.ok(*there, "submit", "--image", "busybox", "--volume", "far:/data", "--", "cat", "/data/x").out)
+    why = lab.ok(*there, "explain", job).out
+    assert f"its volume far lies on {node}" in why
+    lab.ok("lab", "start", node)
+    eventually("it ran", lambda: lab.job(job)["state"] == "succeeded", 60)
+    assert lab.ok("logs", job).out == "here\n"
+
+
+def test_a_service_follows_its_volume_to_another_node(lab: CommandLine) -> None:
+    line = "echo began >>/data/x; exec sleep 1000"
+    lab.ok("service", "deploy", "keeper", "--image", "busybox", "--volume", "moved:/data", "--", "sh", "-c", line)
+    other = next(name for name in ("n1", "n2", "n3") if name != volumes(lab)["moved"])
+    lab.ok("service", "scale", "keeper", 0)
+    export = [FOFOCA, "volume", "export", "moved"]
+    written = subprocess.run(export, env=lab.full_environment(), capture_output=True, check=True).stdout
+    eventually("deleted", lambda: lab("volume", "rm", "moved").code == 0)
+    there = ("--image", "busybox", "--volume", "moved:/data", "--constraint", f"node={other}")
+    lab.ok("run", *there, "--", "true")
+    subprocess.run([*export[:2], "import", "moved"], env=lab.full_environment(), input=written, check=True)
+    lab.ok("service", "scale", "keeper", 1)
+    eventually("it has its files", lambda: lab("exec", "keeper", "--", "cat", "/data/x").out == "began\n" * 2)
+    assert volumes(lab)["moved"] == other
+    lab.ok("service", "rm", "keeper")
+
+
+def test_copy_folders_refreshes_read_only_folders_and_keeps_written_data(lab: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(
+        "name: shop\nservices: {web: {image: busybox, command: sleep 1000, "
+        "volumes: ['./html:/srv/:ro', './data:/data', './data:/backup:ro', './new:/new']}}\n"
+    )
+    deploy = ("service", "deploy", "--file", tmp_path / "compose.yaml")
+    assert "--copy-folders" in lab(*deploy).err
+    for text in ("first", "second"):
+        for folder in (tmp_path / "html", tmp_path / "data"):
+            folder.mkdir(exist_ok=True)
+            (folder / "file").write_text(text)
+        assert ("data is not copied" in lab.ok(*deploy, "--copy-folders").err) == (text == "second")
+        assert lab.ok("exec", "shop-web", "--", "sh", "-c", "cat /srv/file; printf + >>/data/file").out == text
+    assert lab.ok("exec", "shop-web", "--", "sh", "-c", "ls /new; cat /backup/file").out == "first++"
+    lab.ok("service", "rm", "shop-web")
+
+
+def test_import_replaces_files_only_with_overwrite_and_leaves_no_partial_volume(lab: CommandLine) -> None:
+    def volume(*words: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        command = [FOFOCA, "volume", *words]
+        return subprocess.run(command, env=lab.full_environment(), input=data, capture_output=True, check=False)
+
+    run = ("run", "--image", "busybox", "--volume", "rows:/data", "--", "sh", "-c")
+    lab.ok(*run, "printf old >/data/file")
+    archive = volume("export", "rows").stdout
+    lab.ok(*run, "printf new >/data/file")
+    refused = volume("import", "rows", data=archive)
+    assert (refused.returncode, b"--overwrite" in refused.stderr) == (2, True)
+    assert lab.ok(*run, "cat /data/file").out == "new"
+    assert volume("import", "rows", "--overwrite", data=archive).returncode == 0
+    assert lab.ok(*run, "cat /data/file").out == "old"
+    for name in ("rows", "partial"):
+        assert volume("import", name, "--overwrite", data=b"no archive").returncode == 1
+    assert {"rows", "partial"} & volumes(lab).keys() == {"rows"}
+
+
+def test_of_a_volume_that_both_halves_of_a_cut_cluster_made_no_file_is_lost(lab: CommandLine) -> None:
+    def at(node: str, *words: object) -> str:
+        return lab.ok("lab", "exec", node, "--", "fofoca", *words).out
+
+    def twice(node: str) -> tuple[str, ...]:
+        return "--image", "busybox", "--volume", "twice:/data", "--constraint", f"node={node}", "--", "sh", "-c"
+
+    lab.ok("run", "--image", "busybox", "--constraint", "node=n2", "--", "true")  # both halves need the image
+    lab.ok("lab", "cut", "n1")
+    try:
+        eventually(
+            "each half is alone", lambda: at("n1", "nodes").count("failed") == 2 and "failed" in at("n2", "nodes"), 60
+        )
+        job = int(at("n1", "submit", *twice("n1"), "echo first >/data/x; sleep 300"))
+        eventually("it wrote", lambda: "running" in at("n1", "jobs"))
+        at("n2", "run", *twice("n2"), "echo second >/data/x")
+    finally:
+        lab.ok("lab", "heal")
+    eventually("both are listed", lambda: {("twice", "n2"), ("twice-on-n1", "n1")} <= volumes(lab).items(), 60)
+    assert "set aside; was twice" in lab.ok("volume", "ls").out
+    eventually("it is told", lambda: "the files on n1 are the volume twice-on-n1 now" in lab.ok("events").out)
+    assert f"used by {job}.0" in lab("volume", "rm", "twice-on-n1").err
+    lab.ok("cancel", job)
+    assert on_volume(lab, "twice", "cat /data/x") == "second\n"
+    lab.ok("volume", "rm", "twice")
+    assert on_volume(lab, "twice-on-n1", "cat /data/x") == "first\n"
+
+
+def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLine) -> None:
+    line = "echo started >>/data/x; exec sleep 1000"
+    lab.ok("service", "deploy", "db", "--image", "busybox", "--volume", "rows:/data", "--", "sh", "-c", line)
+    node = volumes(lab)["rows"]
+    assert "is not lost" in lab("volume", "rm", "--lost", "rows").err
+    lab.ok("lab", "kill", node, "--host")
+    data = Path(f"/var/lib/fofoca-lab-{lab.lab}/{node}")
+    shutil.rmtree(data / "volumes")
+    (data / "volume-nodes").unlink()
+    lab.ok("lab", "start", node)
+    missing = f"rows is missing on {node}"
+    eventually("the service reports it", lambda: missing in lab("service", "show", "db").out, 90)
+    (instance,) = lab.ok("service", "show", "db", "--json").json["instances"]
+    eventually("explain reports it", lambda: missing in lab.ok("explain", instance["job"]).out)
+    assert f"missing on {node}" in lab.ok("volume", "ls").out
+    assert missing in lab.ok("events", "--kind", "volume.missing").out
+    assert "rows" not in lab.ok("nodes", "--json").out, "other users can read this"
+    assert not list(data.glob("volumes/*/rows"))
+    lab.ok("volume", "rm", "--lost", "rows")
+    eventually("it starts empty", lambda: lab("exec", "db", "--", "cat", "/data/x").out == "started\n", 60)
+    lab.ok("service", "rm", "db")
+
+
+def test_settings_give_room_by_node_and_account_where_the_configuration_gives_none(lab: CommandLine) -> None:
+    configuration = Path(f"/run/fofoca-lab-{lab.lab}/n3.toml")
+    configuration.write_text(re.sub(r"own_volumes_bytes = \d+", "", configuration.read_text()))
+    lab.ok("lab", "kill", "n3")
+    lab.ok("lab", "start", "n3")
+    lab.ok("settings", "set", "account/physics", "users=dora")
+    lab.ok("settings", "set", "volumes/few", "size_max=1G", "constraints=node=n3", "accounts=physics")
+    assert "size_max=1G constraints=node=n3 accounts=physics" in lab.ok("settings", "show").out
+    eventually("n3 offers them", lambda: "own" in lab.nodes()["n3"]["labels"].get("volumes", "").split(","))
+    dora, eve = user(lab, "dora"), user(lab, "eve")
+    there = ("--image", "busybox", "--volume", "new:/data", "--constraint", "node=n3", "--", "true")
+    dora.ok("run", *there)
+    assert volumes(dora) == {"new": "n3"}
+    assert "operators allow eve no volumes there" in eve("submit", *there).err
+    assert volumes(eve) == {}, "nor is it made where the job could never run"
+    lab.ok("settings", "remove", "volumes/few")
+    assert "volumes/few" not in lab.ok("settings", "show").out

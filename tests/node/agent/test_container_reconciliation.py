@@ -1,0 +1,25 @@
+"""What a ledger says of containers and what is there: the containers know themselves, a copied ledger knows others'."""
+
+from __future__ import annotations
+
+import pytest
+
+from node.agent.agent import reconciled
+from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation
+from scheduler.model.task import Allocation, AllocationId, Result
+from tests.node.ledger.memory_ledger import MemoryLedger
+from tests.node.shell import SPEC
+
+LOST, HERE, ELSEWHERE, ENDED = (Allocation(AllocationId(job, 0, 1), "n1", "ann", SPEC) for job in range(1, 5))
+
+
+@pytest.mark.parametrize(("replaced", "left"), [(False, {1, 2, 3, 4}), (True, {1, 2, 4})])
+async def test_a_copied_ledger_starts_nothing_and_ends_nothing_that_is_elsewhere(
+    replaced: bool, left: set[int]
+) -> None:
+    records = (AllocationRecord(HERE), AllocationRecord(ELSEWHERE), AllocationRecord(ENDED, Result(exit_code=0)))
+    rows = {ALLOCATIONS: {str(each.allocation.id): encode_allocation(each) for each in records}}
+    ledger = MemoryLedger(rows)
+    kept = await reconciled(rows, [LOST, HERE], ledger, replaced=replaced)
+    assert kept[ALLOCATIONS].keys() == {f"{job}.0.1" for job in left}
+    assert (await ledger.load())[ALLOCATIONS].keys() == kept[ALLOCATIONS].keys()

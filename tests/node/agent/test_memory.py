@@ -1,0 +1,82 @@
+"""Searching for garbage: what has settled is left alone, and what became garbage in it is found at last."""
+
+from __future__ import annotations
+
+import gc
+import subprocess
+import sys
+import weakref
+from collections.abc import Iterator
+
+import pytest
+
+from node.agent import garbage_collection
+
+HEAPS = """
+import ctypes, threading
+from node.agent.garbage_collection import share_memory
+share_memory()
+kept, all_run = [], threading.Barrier(4)
+def work():
+    kept.append(bytearray(10_000))
+    all_run.wait()
+threads = [threading.Thread(target=work) for _ in range(4)]
+[each.start() for each in threads]
+[each.join() for each in threads]
+libc = ctypes.CDLL(None)
+libc.malloc_info(0, ctypes.c_void_p.in_dll(libc, "stdout"))
+libc.fflush(None)
+"""
+
+
+class Node:
+    """Part of a cycle."""
+
+    def __init__(self) -> None:
+        self.itself = self
+
+
+@pytest.fixture(autouse=True)
+def as_before() -> Iterator[None]:
+    """Leave this process's collector as it was."""
+    thresholds, callbacks = gc.get_threshold(), list(gc.callbacks)
+    yield
+    gc.callbacks[:] = callbacks
+    gc.set_threshold(*thresholds)
+    gc.unfreeze()
+
+
+def test_what_was_looked_through_once_is_settled() -> None:
+    garbage_collection.settle_memory()
+    settled = gc.get_freeze_count()
+    kept = [[number] for number in range(10_000)]
+    gc.collect()
+    assert gc.get_freeze_count() >= settled + len(kept)
+
+
+def test_a_cycle_that_settled_before_it_became_garbage_is_found_by_looking_through_all() -> None:
+    garbage_collection.settle_memory()
+    node = Node()
+    gc.collect()
+    gone = weakref.ref(node)
+    del node
+    gc.collect()
+    assert gone() is not None
+    garbage_collection.look_through_all()
+    assert gone() is None
+
+
+def test_with_many_objects_in_memory_no_search_looks_at_more_than_is_new() -> None:
+    kept = [[number] for number in range(300_000)]
+    garbage_collection.settle_memory()
+    looked_at = []
+    gc.callbacks.append(lambda phase, _: looked_at.append(len(gc.get_objects())) if phase == "start" else None)
+    new = [[number] for number in range(100_000)]
+    assert looked_at
+    assert max(looked_at) < 100_000
+    assert len(kept) + len(new) == 400_000
+
+
+def test_threads_share_one_heap() -> None:
+    told = subprocess.run([sys.executable, "-c", HEAPS], capture_output=True, text=True, check=True).stdout
+    assert told.count("<heap nr=") == 1

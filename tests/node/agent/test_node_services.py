@@ -1,0 +1,26 @@
+"""What one node does for services: it never takes a port from a program of its host."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from node.agent import services
+from node.agent.services import NodeServices
+from node.containers.network.services.service_ports import ServiceRoute
+
+SSH, WEB = ("tcp", 22), ("tcp", 8088)
+ROUTES = {SSH: ServiceRoute((("10.77.1.2", 22),)), WEB: ServiceRoute((("10.77.1.2", 80),))}
+
+
+def test_ports_of_the_hosts_programs_stay_theirs(monkeypatch: pytest.MonkeyPatch) -> None:
+    listening = {SSH}
+    monkeypatch.setattr(services, "listening_ports", lambda _gateways: frozenset(listening))
+    driver: Any = type("Driver", (), {"machine": None})
+    node = NodeServices("n1", driver, control=driver)
+    assert set(node._free(ROUTES)) == {WEB}
+    listening.add(WEB)  # by the agent itself, on loopback
+    assert set(node._free(ROUTES)) == {WEB}
+    listening.remove(SSH)
+    assert set(node._free(ROUTES)) == {SSH, WEB}

@@ -1,0 +1,65 @@
+"""What a service manager hears of an agent, and the units that this project has for systemd."""
+
+from __future__ import annotations
+
+import configparser
+import os
+import socket
+from pathlib import Path
+
+import click
+import pytest
+import trio
+
+from node.agent.systemd import ServiceManager
+from node.cli import manual
+from node.peers.joining import host_setup
+
+UNITS = [Path(host_setup.__file__).with_name(name) for name in host_setup.UNITS]
+
+
+@pytest.fixture
+def heard(tmp_path: Path):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as listener:
+        listener.bind(str(tmp_path / "notify"))
+        yield listener
+
+
+def lines(heard: socket.socket) -> list[bytes]:
+    messages = []
+    try:
+        while True:
+            messages.append(heard.recv(100))
+    except BlockingIOError:
+        return messages
+
+
+async def test_systemds_watchdog_is_fed_in_time(heard, autojump_clock) -> None:
+    environment = {"NOTIFY_SOCKET": heard.getsockname(), "WATCHDOG_USEC": "60000000", "WATCHDOG_PID": str(os.getpid())}
+    manager = ServiceManager(environment)
+    manager.tell("READY=1")
+    with trio.move_on_after(119):
+        await manager.keep_alive()
+    assert lines(heard) == [b"READY=1"] + [b"WATCHDOG=1"] * 6
+
+
+async def test_who_is_not_watched_or_not_started_by_one_says_nothing(heard) -> None:
+    for more in ({}, {"WATCHDOG_USEC": "60000000", "WATCHDOG_PID": "1"}):
+        await ServiceManager({"NOTIFY_SOCKET": heard.getsockname(), **more}).keep_alive()
+    ServiceManager({}).tell("READY=1")
+    ServiceManager({"NOTIFY_SOCKET": "/no/such/socket"}).tell("READY=1")
+    assert lines(heard) == []
+
+
+@pytest.mark.parametrize("path", UNITS, ids=lambda path: path.stem)
+def test_units_call_commands_that_there_are(path: Path) -> None:
+    unit = configparser.ConfigParser(interpolation=None)
+    unit.optionxform = str
+    unit.read(path)
+    commands = dict(manual.commands())
+    called = [value.split() for key, value in unit["Service"].items() if key.startswith("Exec") and "fofoca" in value]
+    assert called
+    for _, *words in called:
+        name = " ".join(word for word in words[: words.index("--config")])
+        options = {option for each in commands[name].params if isinstance(each, click.Option) for option in each.opts}
+        assert "--config" in options

@@ -1,0 +1,529 @@
+"""A cluster of fake nodes: real API, real peers and seals, fake jobs and containers, no sockets."""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
+from typing import Any
+
+import httpx
+import pytest
+import trio
+from starlette.types import ASGIApp
+
+from cluster import KeyRing
+from node.api.app import build
+from node.api.framework.auth import Authenticator
+from node.api.framework.http_server import Load
+from node.api.framework.services import Bounds, Services
+from node.base.errors import AgentUnreachable, InvalidValue, NotFound, UnknownImage
+from node.base.security.tokens import Tokens
+from node.containers.images.build import BuildRequest
+from node.containers.images.errors import ImageError
+from node.containers.images.eviction import UnusedImage
+from node.containers.images.store import Image
+from node.containers.runtime.log_times import Note
+from node.driver.trends import Trend
+from node.peers.events.cluster import ClusterEvents
+from node.peers.events.log import EventLog
+from node.peers.rpc import Peers, body_sealer
+from node.peers.suspensions import Suspensions
+from node.peers.token_registry import TokenRegister
+from scheduler.forecast import Forecast
+from scheduler.home.explain import Explanation
+from scheduler.home.history import EndedPage, EndedTask
+from scheduler.home.updates import UpdateStatus
+from scheduler.home.usage import JobUsage, UsageRow, UsageTotals
+from scheduler.job_list import EVERY_JOB, JobFilter
+from scheduler.model.errors import NotPossible, UnknownJob
+from scheduler.model.events import (
+    CancelJob,
+    Drain,
+    EndOrphans,
+    Event,
+    HoldJob,
+    ReleaseJob,
+    RequeueJob,
+    SetAccepting,
+    SetSetting,
+    UpdateJob,
+)
+from scheduler.model.job import JobKind, JobRecord, JobSpec, State
+from scheduler.model.ranges import Ranges
+from scheduler.model.report import Report
+from scheduler.model.resources import Resources
+from scheduler.model.settings import AnySetting, check_setting
+from scheduler.model.task import Allocation, AllocationId
+from scheduler.model.validate import validate
+from scheduler.placement.diagnosis import ExhaustedDimension
+from scheduler.placement.node import Membership
+from scheduler.snapshot import JobCopy, NodeSnapshot
+from scheduler.views import HeldTask, JobSummary, JobView, NodeStatus, QueueLength, TaskView, WaitingView
+
+KEY = bytes(range(32))
+NOW = 1_700_000_000.0
+
+
+class FakeJobs:
+    """Jobs in a dictionary; a test moves their tasks by hand."""
+
+    def __init__(self, name: str, number: int, others: list[tuple[str, int]]) -> None:
+        self.machine = self
+        self.parts = SimpleNamespace(schedules=SimpleNamespace(definitions=SimpleNamespace(all=lambda owner: [])))
+        self.name, self.number, self.others = name, number, others
+        self.specs: dict[int, tuple[str, JobSpec]] = {}
+        self.held: list[JobSummary] = []
+        self.elements: dict[int, tuple[int, int]] = {}
+        self.tasks: dict[int, list[TaskView]] = {}
+        self.changed = trio.Event()
+        self.accepting = True
+        self.cancelled: list[int] = []
+        self.amended: list[tuple[int, JobSpec, Ranges]] = []
+        self.amend_refusals: tuple[str, ...] = ()
+        self.set_things: dict[str, AnySetting] = {}
+        self.used: list[UsageRow] = []
+        self.line: list[WaitingView] = []
+        self.keys: dict[tuple[str, str], int] = {}
+        self.steered: list[tuple[Any, ...]] = []
+        self.drained: list[float | None] = []
+        self.fail_with: Exception | None = None
+        self.would_wait: list[str] = []
+        self.of_nodes: tuple[str, ...] = ()
+        self.absent_homes: dict[int, str] = {}
+        self.labels: tuple[tuple[str, str], ...] = ()
+        self.held: list[HeldTask] = []
+
+    async def submit(self, owner: str, spec: JobSpec, key: str = "") -> int:
+        await trio.lowlevel.checkpoint()
+        if key and (owner, key) in self.keys:
+            return self.keys[owner, key]
+        if self.fail_with is not None:
+            raise self.fail_with
+        validate(spec)
+        if spec.image == "nothing":
+            raise UnknownImage(spec.image)
+        job_id = (len(self.specs) + 1) * 1000 + self.number
+        self.specs[job_id] = owner, spec
+        if key:
+            self.keys[owner, key] = job_id
+        self.tasks[job_id] = [TaskView(index, State.PENDING, "", 0, None, "new") for index in spec.indices()]
+        return job_id
+
+    async def submit_all(self, owner: str, specs: Sequence[JobSpec], key: str = "") -> list[int]:
+        for place, spec in enumerate(specs):
+            if spec.image == "nothing":
+                raise InvalidValue(f"[{place}].image", spec.image, UnknownImage(spec.image).expected)
+        return [await self.submit(owner, spec, f"{key} [{place}]" if key else "") for place, spec in enumerate(specs)]
+
+    async def ask(self, order: Event) -> object:
+        await trio.lowlevel.checkpoint()
+        match order:
+            case CancelJob(job_id, _, tasks) if tasks:
+                self.job(job_id)
+                self.steered.append(("cancel", job_id, False, *tasks))
+            case CancelJob(job_id):
+                self.job(job_id)
+                self.cancelled.append(job_id)
+                self.move(job_id, state=State.CANCELLED)
+            case HoldJob(job_id, operator, tasks):
+                self.steered.append(("hold", job_id, operator, *tasks))
+            case ReleaseJob(job_id, operator, tasks):
+                if not operator:
+                    raise NotPossible(f"job {job_id} is held by an operator")
+                self.steered.append(("release", job_id, operator, *tasks))
+            case RequeueJob(job_id, tasks):
+                self.steered.append(("requeue", job_id, False, *tasks))
+            case Drain(deadline_s):
+                self.drained.append(deadline_s)
+            case SetAccepting(accepting):
+                self.accepting = accepting
+            case SetSetting(name, value):
+                check_setting(name, value)
+                self.set_things = {
+                    key: each for key, each in (self.set_things | {name: value}).items() if each is not None
+                }
+            case EndOrphans(job_id):
+                ended = [task for task in self.held if task.job == job_id and "began anew" in task.home_away]
+                self.held = [task for task in self.held if task not in ended]
+                return len(ended)
+            case _:
+                raise AssertionError(order)
+        return None
+
+    def without_other_place(self, now: float) -> Sequence[Allocation]:
+        return [
+            Allocation(AllocationId(job, 0, 1), self.name, owner, spec)
+            for job, (owner, spec) in self.specs.items()
+            if spec.kind is JobKind.SERVICE
+        ]
+
+    async def update_job(self, change: UpdateJob) -> UpdateStatus:
+        job_id, spec, tasks = change.job_id, change.spec, change.tasks
+        await trio.lowlevel.checkpoint()
+        validate(spec)
+        self.amended.append((job_id, spec, tasks))
+        if not self.amend_refusals:
+            self.specs[job_id] = self.specs[job_id][0], spec
+        return UpdateStatus(1, True, 1, self.amend_refusals)
+
+    async def wait(self, job_id: int, wait_s: float) -> JobView:
+        with trio.move_on_after(wait_s):
+            while not self.job(job_id).state.final:
+                await self.changed.wait()
+        return self.job(job_id)
+
+    def settings(self) -> Sequence[tuple[str, AnySetting]]:
+        return sorted(self.set_things.items())
+
+    def usage(self) -> Sequence[UsageRow]:
+        return self.used
+
+    def held_tasks(self) -> Sequence[HeldTask]:
+        return self.held
+
+    def ended_tasks(self, owner: str | None, after: tuple[int, int], count: int) -> EndedPage:
+        tasks = [
+            EndedTask(
+                job=job, index=0, name=spec.name, owner=who, account="", kind="batch", state="succeeded",
+                node=self.name, attempt=1, exit_code=0, submitted_unix_s=NOW, started_unix_s=NOW + 1,
+                ended_unix_s=NOW + 3, time_limit_s=None, cpu_milli=1000, memory_bytes=1, gang=0, cpu_ns=0,
+                memory_peak_bytes=0,
+            )
+            for job, (who, spec) in sorted(self.specs.items()) if owner in (None, who) and (job, 0) > after
+        ]  # fmt: skip
+        page = tuple(tasks[:count])
+        return EndedPage(self.name, page, (page[-1].job, 0) if len(tasks) > count else None)
+
+    def snapshot(self, now: float, after: int, count: int) -> NodeSnapshot:
+        ids = sorted(job for job in self.specs if job > after)
+        records = [JobRecord(job, *self.specs[job], NOW) for job in ids[:count]]
+        return NodeSnapshot(self.name, NOW, tuple(map(JobCopy, records)), ids[count - 1] if len(ids) > count else None)
+
+    def needs(self):
+        return []
+
+    def usage_of_jobs(self) -> Sequence[JobUsage]:
+        return [JobUsage(job, "x", "", owner, UsageTotals(attempts=1)) for job, (owner, _) in self.specs.items()]
+
+    def waiting(self, now: float, owner: str | None, count: int) -> Sequence[WaitingView]:
+        return [each for each in self.line if owner in (None, each.owner)][:count]
+
+    def queue_length(self, now: float) -> QueueLength:
+        inside = [each for each in self.line if each.position >= 0]
+        oldest_wait_s = max((each.waiting_s for each in inside), default=0.0)
+        return QueueLength(len(self.line), len(inside), len(inside), oldest_wait_s)
+
+    async def forecast(self, owner: str, spec: JobSpec) -> Forecast:
+        await trio.lowlevel.checkpoint()
+        validate(spec)
+        why = Explanation(0, State.PENDING, "it would run", 1, 1, 1)
+        return Forecast({self.name: 1}, 0.0, 0, why)
+
+    def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
+        return self.would_wait
+
+    def runtimes(self, spec: JobSpec) -> tuple[str, ...]:
+        return self.of_nodes
+
+    def home_of(self, number: int) -> str:
+        return self.absent_homes.get(number, "")
+
+    def move(
+        self,
+        job_id: int,
+        state: State,
+        node: str = "",
+        attempt: int = 0,
+        exit_code: int | None = None,
+        **more: Any,
+    ) -> None:
+        self.tasks[job_id] = [
+            TaskView(task.index, state, node, attempt, exit_code, "", **more) for task in self.tasks[job_id]
+        ]
+        self.changed.set()
+        self.changed = trio.Event()
+
+    def job(
+        self, job_id: int, first: int = 0, count: int | None = None, tasks: Ranges = (), states: Collection[State] = ()
+    ) -> JobView:
+        if job_id not in self.specs:
+            raise UnknownJob(f"no job {job_id} in this fake")
+        owner, spec = self.specs[job_id]
+        tasks = self.tasks[job_id]
+        wanted = [task for task in tasks if not states or task.state in states]
+        counts = Counter(task.state for task in tasks)
+        shown = tuple(wanted[first : None if count is None else first + count])
+        return JobView(job_id, spec.name, self.name, tasks[0].state, owner, NOW, dict(counts), spec, shown)
+
+    def element(self, id_: int) -> tuple[int, int] | None:
+        return self.elements.get(id_)
+
+    def held_jobs(self, homes: Collection[str], wanted: JobFilter) -> Sequence[JobSummary]:
+        return [each for each in self.held if each.home in homes]
+
+    def jobs(self, wanted: JobFilter = EVERY_JOB) -> Sequence[JobSummary]:
+        views = [self.job(job_id) for job_id, (each, _) in self.specs.items() if wanted.owner in (None, each)]
+        return [
+            JobSummary(v.id, v.name, v.home, v.state, v.owner, v.submitted_unix_s, v.counts, spec=v.spec) for v in views
+        ]
+
+    def jobs_by_parts(self, wanted: JobFilter) -> Iterable[Sequence[JobSummary]]:
+        return [self.jobs(wanted)]
+
+    def explain(self, job_id: int) -> Explanation:
+        short = ExhaustedDimension("memory", 64 << 20, 0, 1, 1)
+        return Explanation(job_id, self.job(job_id).state, "it waits", 1, 1, 0, (short,), (), self.name, 0, 1)
+
+    def nodes(self) -> Sequence[NodeStatus]:
+        room = Resources(2000, 2 << 30)
+        report = Report(self.name, self.number, 1, 1, room, room, Resources(500, 1 << 30), labels=self.labels)
+        mine = NodeStatus(self.name, self.number, Membership.ALIVE, report)
+        return [mine, *(NodeStatus(name, number, Membership.ALIVE, None) for name, number in self.others)]
+
+    def node_status(self, name: str) -> NodeStatus | None:
+        return next((each for each in self.nodes() if each.name == name), None)
+
+    @property
+    def leader(self) -> str:
+        return "n1"
+
+
+@dataclass(frozen=True)
+class Chunk:
+    offset: int
+    data: bytes
+    size: int
+    refused: bool = False
+
+
+class FakeLogs:
+    """What containers wrote; `ended` names those that will write no more, `whole` those that wait for a reader."""
+
+    def __init__(self) -> None:
+        self.written: dict[tuple[str, str], bytes] = {}
+        self.dropped: dict[tuple[str, str], tuple[int, int]] = {}
+        self.ended: set[str] = set()
+        self.whole: set[str] = set()
+
+    async def read(
+        self, id: AllocationId, stream: str, offset: int, limit: int, wait_s: float = 0.0, whole: bool = False, /
+    ) -> tuple[Chunk, bool]:
+        await trio.lowlevel.checkpoint()
+        self.whole |= {str(id)} if whole else set()
+        data = self.written.get((str(id), stream), b"")
+        first, resumes = self.dropped.get((str(id), stream), (0, 0))
+        if first <= offset < resumes:
+            offset = resumes
+        piece = data[offset : min(offset + limit, first if offset < first else len(data))]
+        return Chunk(offset, piece, len(data)), str(id) in self.ended and offset + len(piece) >= len(data)
+
+    def start_of(self, id: AllocationId, stream: str, since_ms: int, lines: int | None, /) -> int:
+        data = self.written.get((str(id), stream), b"")
+        return len(data) - len(b"".join(data.splitlines(keepends=True)[-lines:])) if lines else 0
+
+    def notes(self, id: AllocationId, stream: str, start: int, end: int, /) -> Sequence[Note]:
+        return [Note(0, 1000), Note(4, 61_000)]
+
+
+class FakeImages:
+    """Images in a dictionary."""
+
+    def __init__(self, node: str) -> None:
+        self.node = node
+        self.stored: dict[tuple[str, str], bytes] = {}
+
+    def list(self) -> Sequence[Image]:
+        return [self._image(*key) for key in self.stored]
+
+    async def put(self, name: str, tag: str, tar: AsyncIterator[bytes]) -> Image:
+        self.stored[name, tag] = b"".join([piece async for piece in tar])
+        return self._image(name, tag)
+
+    async def remove(self, name: str, tag: str) -> None:
+        await trio.lowlevel.checkpoint()
+        if self.stored.pop((name, tag), None) is None:
+            raise NotFound(f"no image {name}:{tag}")
+
+    async def build(self, name: str, tag: str, order: BuildRequest) -> AsyncGenerator[str | Image, None]:
+        yield f"I: building {order.suite} with {', '.join(order.include)}"
+        if order.suite == "nowhere":
+            raise ImageError("no such suite")
+        self.stored[name, tag] = b"built"
+        yield self._image(name, tag)
+
+    def outdated_names(self, keep_last: int) -> Sequence[str]:
+        return [f"{name}:{tag}" for name, tag in sorted(self.stored)[keep_last:]]
+
+    async def prune(self, unused_for_s: float, dry_run: bool) -> Sequence[UnusedImage]:
+        await trio.lowlevel.checkpoint()
+        return [UnusedImage(f"sha256:{self.node}", 7, 0.0, True)] if unused_for_s < 100 else []
+
+    async def export(self, name: str, tag: str) -> AsyncIterator[bytes]:
+        await trio.lowlevel.checkpoint()
+        if (name, tag) not in self.stored:
+            raise NotFound(f"no image {name}:{tag}")
+
+        async def pieces() -> AsyncIterator[bytes]:
+            yield self.stored[name, tag]
+
+        return pieces()
+
+    def _image(self, name: str, tag: str) -> Image:
+        data = self.stored[name, tag]
+        users = tuple(str(number) for number in range(120)) if name == "busy" else ()
+        return Image(name, tag, f"sha256:{len(data)}", len(data), 0, users=users)
+
+
+@dataclass
+class FakeLoad:
+    """What a node remembers of its load."""
+
+    own: Trend = field(default_factory=Trend)
+    cluster: Trend = field(default_factory=Trend)
+
+
+class Wire:
+    """Carries peers' bodies; a node that is cut off can't be reached."""
+
+    def __init__(self) -> None:
+        self.peers: dict[str, Peers] = {}
+        self.cut: set[str] = set()
+        self.carried: list[bytes] = []
+
+    async def post(
+        self, address: str, body: bytes, timeout_s: float, answer_bytes_max: int, ticket: str | None = None
+    ) -> tuple[int, bytes]:
+        await trio.lowlevel.checkpoint()
+        if address in self.cut or address not in self.peers:
+            raise AgentUnreachable(address, "connection refused")
+        self.carried.append(body)
+        return await self.peers[address].handle(body)
+
+    async def close(self) -> None:
+        pass
+
+
+@dataclass
+class FakeNode:
+    """One node of the fake cluster."""
+
+    services: Services
+    app: ASGIApp
+    jobs: FakeJobs
+    logs: FakeLogs
+    images: FakeImages
+    peers: Peers
+    states: dict[str, str] = field(default_factory=dict)
+
+    def client(self, user: str | None = "ana", role: str = "user", **headers: str) -> httpx.AsyncClient:
+        """Return a client of this node that shows a token of this user (None: no token)."""
+        if user is not None:
+            token = Tokens(KEY).create(user, role, now_unix_s=_now(), lifetime_s=3600)
+            headers["authorization"] = f"Bearer {token}"
+        # What an application lets escape must fail the test.
+        transport = httpx.ASGITransport(app=self.app, raise_app_exceptions=True)
+        return httpx.AsyncClient(transport=transport, base_url="http://n", headers=headers)
+
+
+@dataclass
+class FakeCluster:
+    """Nodes by name, and the wire between them."""
+
+    nodes: dict[str, FakeNode]
+    wire: Wire
+
+    def __getitem__(self, name: str) -> FakeNode:
+        return self.nodes[name]
+
+
+def _now() -> float:
+    import time
+
+    return time.time()
+
+
+def make_cluster(count: int = 3, key: bytes | None = KEY, **bounds: float) -> FakeCluster:
+    """Return nodes n1, n2, ... that know each other."""
+    wire = Wire()
+    numbers = [(f"n{number}", number) for number in range(1, count + 1)]
+    nodes = {name: _make_node(wire, name, number, numbers, key, bounds) for name, number in numbers}
+    return FakeCluster(nodes, wire)
+
+
+def _make_node(
+    wire: Wire, name: str, number: int, numbers: list[tuple[str, int]], key: bytes | None, bounds: dict[str, float]
+) -> FakeNode:
+    jobs, logs, images = (
+        FakeJobs(name, number, [each for each in numbers if each[0] != name]),
+        FakeLogs(),
+        FakeImages(name),
+    )
+    peers = Peers(name, body_sealer(name, KeyRing(key, label="test") if key else None), wire)  # type: ignore[arg-type]
+    wire.peers[f"{name}:8642"] = peers
+    for other, other_number in numbers:
+        peers.set_member(other, other_number, f"{other}:8642")
+    states: dict[str, str] = {}
+    alive = lambda: [other for other, _ in numbers if other != name and f"{other}:8642" not in wire.cut]  # noqa: E731
+    tokens = TokenRegister(None, peers, alive)
+    folder = TemporaryDirectory()
+    suspensions = Suspensions(Path(folder.name) / "suspensions", peers, alive)
+    weakref.finalize(suspensions, folder.cleanup)
+    services = Services(
+        node=name,
+        number=lambda: number,
+        cluster="test",
+        version="0",
+        authenticator=Authenticator(None if key is None else KeyRing(key), tokens, suspensions=suspensions),
+        suspensions=suspensions,
+        tokens=tokens if key is not None else None,
+        jobs=jobs,
+        logs=logs,
+        images=images,
+        peers=peers,
+        members=lambda: [{"name": each, "state": state} for each, state in states.items()],
+        remove_member=lambda name: states.update({name: "left"}),
+        member_states=lambda: dict(states),
+        member_state=lambda name: states.get(name, ""),
+        bounds=Bounds(**bounds),  # type: ignore[arg-type]
+        load=FakeLoad(),
+        volumes=SimpleNamespace(rooms=SimpleNamespace(settings=dict)),
+        services=SimpleNamespace(all_of=lambda owner: []),
+        registries=None,  # tests of these routes bring their own, or have a lab
+        exec_sessions=None,
+        sites=SimpleNamespace(all_of=_no_sites),
+        events=_events(peers, wire, [other for other, _ in numbers if other != name]),
+    )
+    return FakeNode(services, build(services), jobs, logs, images, peers, states)
+
+
+async def _no_sites(_owner: str) -> tuple[list[object], list[str]]:
+    return [], []
+
+
+def _events(peers: Peers, wire: Wire, others: list[str]) -> ClusterEvents:
+    alive = lambda: [other for other in others if f"{other}:8642" not in wire.cut]  # noqa: E731
+    return ClusterEvents(EventLog(None), peers, alive, lambda: others)
+
+
+@pytest.fixture
+def cluster() -> FakeCluster:
+    return make_cluster()
+
+
+@pytest.fixture
+def new_cluster() -> object:
+    return make_cluster
+
+
+def loaded(app: ASGIApp) -> Load:
+    """Return an application as a server takes it."""
+
+    async def load() -> ASGIApp:
+        return app
+
+    return load

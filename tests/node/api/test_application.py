@@ -1,0 +1,44 @@
+"""What an agent imports before it speaks, and that the rest of the API comes with the first who asks."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import trio
+
+from cluster import KeyRing
+from node.agent.api_setup import application
+from node.api.framework.forward import METHOD
+from node.api.framework.forwarded_requests import ForwardedRequest, ForwardedResponse
+from node.base.security.tokens import Role
+from node.peers.rpc import Peers, body_sealer
+
+FOR_REQUESTS = {"starlette", "anyio", "asyncio", "node.api.app"}
+FOR_SOME = {"httpx._client", "httpcore._api", "prometheus_client", "yaml", "rich", "click", "http.client", "tarfile"}
+
+
+def test_an_agent_starts_without_what_only_requests_need() -> None:
+    show = "import sys; import node.agent.agent; print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", show], capture_output=True, text=True, check=True)
+    loaded = set(done.stdout.split())
+    assert "node.api.framework.server" in loaded
+    assert not (FOR_REQUESTS | FOR_SOME) & loaded
+
+
+async def test_the_first_request_of_another_node_brings_the_routes(cluster: Any) -> None:
+    peers = Peers("n1", body_sealer("n1", KeyRing(bytes(32))))
+    application(replace(cluster["n1"].services, peers=peers))
+    request = msgspec.msgpack.encode(ForwardedRequest("GET", "/v1/version", b"", "ana", Role.USER))
+    answers = []
+
+    async def ask() -> None:
+        answers.append(msgspec.msgpack.decode(await peers.call("n1", METHOD, request, 60), type=ForwardedResponse))
+
+    async with trio.open_nursery() as nursery:  # together: it is built once
+        nursery.start_soon(ask)
+        nursery.start_soon(ask)
+    assert [answer.status for answer in answers] == [200, 200]

@@ -1,0 +1,41 @@
+"""What a connection to the API costs ends with it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+import pytest
+import trio
+from starlette.types import Receive, Scope, Send
+
+from node.api.framework import server
+from node.base.http.streams import BufferedStream
+from tests.node.api.conftest import loaded
+
+
+async def hello(scope: Scope, receive: Receive, send: Send) -> None:
+    if scope["type"] == "http":
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"2")]})
+        await send({"type": "http.response.body", "body": b"hi"})
+
+
+async def no_calls(stream: BufferedStream, _: Callable[[], AbstractContextManager[object]]) -> None:
+    raise AssertionError
+
+
+async def test_a_client_that_goes_gives_its_place_to_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "LOCAL_CONNECTIONS_MAX", 2)
+    path = tmp_path / "socket"
+    async with trio.open_nursery() as nursery:
+        await nursery.start(
+            server.serve, loaded(hello), no_calls, server.Listening(host="127.0.0.1", port=0, socket_path=path)
+        )
+        with trio.fail_after(server.KEEP_ALIVE_S / 2):
+            for _ in range(6):
+                async with await trio.open_unix_socket(path) as stream:
+                    await stream.send_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+                    assert b"200" in await stream.receive_some()
+                    await trio.sleep(0.05)  # so that it waits for the next request when it is closed
+        nursery.cancel_scope.cancel()

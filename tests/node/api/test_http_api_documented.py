@@ -1,0 +1,89 @@
+"""docs/http-api.md speaks of every path, field and problem there is."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from node.api.app import ROUTES, RPC_PATH
+from node.api.framework import problems
+from node.api.framework.server import LOCAL_CONNECTIONS_MAX
+from node.api.manual import heading, rewritten, with_fields
+from node.api.schema.job_schema import JobBody
+from scheduler.model.notice import NoticeKind
+from scheduler.model.spec.part import Part
+
+ROOT = Path(__file__).parents[3]
+TEXT = (ROOT / "docs" / "http-api.md").read_text()
+JOB_PAGE = (ROOT / "docs" / "job.md").read_text()
+PARTS = sorted(Part.__subclasses__(), key=lambda part: part.__name__)
+
+
+PARAMETERS = {f"{method} {path}": each.parameters for path, known in ROUTES.items() for method, each in known.items()}
+SECTIONS = {part.partition("\n")[0]: part for part in re.split(r"^#{2,4} ", TEXT, flags=re.MULTILINE)}
+READ = re.compile(r"""(?:context|self)\.(?:text|flag|integer|seconds)\(\s*"(\w+)\"""")
+
+
+def test_the_reference_is_written_from_the_code():
+    """`python -m node.api.manual` writes it anew."""
+    assert with_fields(rewritten(TEXT)) == TEXT
+    assert with_fields(JOB_PAGE) == JOB_PAGE
+
+
+def test_every_path_and_method_has_its_heading():
+    headings = set(re.findall(r"^### (.*)$", TEXT, re.MULTILINE))
+    routes = {f"{method} {heading(path)}" for path, handlers in ROUTES.items() for method in handlers}
+    assert headings == routes | {f"POST {RPC_PATH}"}
+
+
+def test_every_parameter_is_where_its_request_is():
+    for request, known in PARAMETERS.items():
+        text = SECTIONS[heading(request)] + SECTIONS["Some tasks of an array"]
+        for parameter in known:
+            assert re.search(rf"`[^`]*\b{parameter.name}\b[^`]*`", text), (request, parameter.name)
+
+
+def test_every_parameter_that_is_read_is_declared_and_no_other():
+    declared = {parameter.name for known in PARAMETERS.values() for parameter in known}
+    read = {name for file in (ROOT / "node" / "api").rglob("*.py") for name in READ.findall(file.read_text())}
+    assert declared == read | {"last"}  # whose name is in a variable
+
+
+def test_every_field_of_a_submission_is_in_the_table_with_its_default():
+    rows = dict(re.findall(r"^\| `(\w+)` \| ([^|]*) \|", SECTIONS["POST /v1/jobs"], re.MULTILINE))
+    body = JobBody(argv=["x"])
+    assert set(JobBody.__struct_fields__) <= set(rows)
+    for name in ("cpu_milli", "memory_bytes", "priority", "attempts_max", "pids_max"):
+        assert int(rows[name].strip("`")) == getattr(body, name), name
+    for name in ("name", "kind", "on_lost", "network"):
+        assert rows[name].strip("`") == getattr(body, name), name
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_every_field_of_a_part_is_in_its_table(part: type[Part]):
+    section = re.search(rf"^## {part.__name__.lower()}$(.*?)(?=^## |\Z)", JOB_PAGE, re.MULTILINE | re.DOTALL)
+    assert section is not None
+    rows = set(re.findall(r"^\| `(\w+)` \| [^|]* \|", section[1], re.MULTILINE))
+    assert set(part.__struct_fields__) <= rows
+
+
+def test_every_kind_of_event_is_in_the_table():
+    rows = [part for row in re.findall(r"^\| (`[a-z]+\..*?) \|", TEXT, re.MULTILINE) for part in row.split(";")]
+    documented = set()
+    for row in rows:
+        subject, *rest = re.findall(r"`([a-z.]+)`", row)
+        documented |= {f"{subject}{each}" for each in rest} or {subject}
+    assert documented == {kind.value for kind in NoticeKind}
+
+
+def test_every_problem_is_in_the_table():
+    kinds = {(str(status), name) for _, status, name, _ in problems._KINDS}
+    rows = re.findall(r"^\| (\d{3}) \| ([^|]*) \|", TEXT, re.MULTILINE)
+    documented = {(status, name) for status, names in rows for name in re.findall(r"`([^`]*)`", names)}
+    assert documented == kinds | {("401", "bad-seal"), ("500", "internal")}
+
+
+def test_bounds_are_as_documented():
+    assert f"{LOCAL_CONNECTIONS_MAX} more on the unix socket" in TEXT

@@ -1,0 +1,203 @@
+"""Requests are read strictly, and answered in turn, whatever of HTTP/1.1 their clients use."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+from starlette.responses import Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
+
+from node.api.framework import server
+from tests.node.api.conftest import loaded
+
+GET = b"GET /a%20b?c=d HTTP/1.1\r\nHost: x\r\n"
+CHUNKED = b"POST /chunks HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n"
+
+
+class App:
+    """Says what it was sent; /stream tells when its client has gone."""
+
+    def __init__(self) -> None:
+        self.left = trio.Event()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["path"] == "/stream":
+            await StreamingResponse(self._endless())(scope, receive, send)
+            return
+        if scope["path"] == "/quoted":
+            await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"99")]})
+            for piece in (b"$ curl -i\n", b"HTTP/1.1 200 OK\n"):
+                await send({"type": "http.response.body", "body": piece, "more_body": True})
+            await trio.sleep_forever()
+        if scope["path"] == "/broken":
+            raise ValueError
+        if scope["path"] == "/forged":
+            await Response("x", headers={"x": "y\r\nset-cookie: z"})(scope, receive, send)
+            return
+        body, more = b"", scope["path"] != "/unread"
+        while more:
+            message = await receive()
+            body, more = body + message["body"], message["more_body"]
+        said = f"{scope['method']} {scope['path']} {scope['query_string'].decode()} {len(body)}\n"
+        await Response(said)(scope, receive, send)
+
+    async def _endless(self) -> AsyncIterator[bytes]:
+        try:
+            while True:
+                yield b"more"
+                await trio.sleep(0.01)
+        finally:
+            self.left.set()
+
+
+async def exchange(path: Path, app: App, *pieces: bytes, until: bytes) -> bytes:
+    """Send pieces over one connection; return what came when the last of the answers has."""
+    answer = b""
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            where = server.Listening(host="127.0.0.1", port=0, socket_path=path / "socket")
+            await nursery.start(server.serve, loaded(app), None, where)
+            async with await trio.open_unix_socket(path / "socket") as stream:
+                for piece in pieces:
+                    await stream.send_all(piece)
+                    await trio.testing.wait_all_tasks_blocked(0.01)
+                while until not in answer:
+                    came = await stream.receive_some()
+                    answer += came
+                    assert came, answer
+            if b"GET /stream" in pieces[0]:
+                await app.left.wait()
+            nursery.cancel_scope.cancel()
+    return answer
+
+
+async def test_requests_of_all_forms_follow_each_other_over_one_connection(tmp_path: Path) -> None:
+    post = b"POST /p HTTP/1.1\r\nhost: x\r\ncontent-length: 70000\r\n\r\n"
+    unread = post.replace(b"/p", b"/unread")
+    pieces = (
+        GET + b"\r\n" + GET + b"\r\n",
+        post,
+        b"x" * 69_999,
+        b"x" + unread + b"x" * 70_000 + GET + b"\r\n",
+        CHUNKED,
+        GET,
+    )
+    answer = await exchange(tmp_path, App(), *pieces, b"\r\n", until=b"POST /chunks  2\nHTTP/1.1 200 \r\n")
+    said = [line for line in answer.split(b"\n") if line.startswith((b"GET", b"POST"))]
+    get = b"GET /a b c=d 0"
+    assert said[:6] == [get, get, b"POST /p  70000", b"POST /unread  0", get, b"POST /chunks  2"]
+
+
+async def test_a_streamed_answer_comes_in_chunks_and_ends_with_its_client(tmp_path: Path) -> None:
+    answer = await exchange(tmp_path, App(), b"GET /stream HTTP/1.1\r\nHost: x\r\n\r\n", until=b"\r\n4\r\nmore\r\n4")
+    assert b"transfer-encoding: chunked\r\n" in answer
+
+
+@pytest.mark.parametrize("path", [b"/broken", b"/forged"])
+async def test_what_goes_wrong_is_an_answer_too(tmp_path: Path, path: bytes) -> None:
+    answer = await exchange(tmp_path, App(), GET.replace(b"/a%20b", path) + b"\r\n" + GET + b"\r\n", until=b"GET /a b")
+    assert answer.startswith(b"HTTP/1.1 500 ")
+    assert b"cookie" not in answer
+
+
+@pytest.mark.parametrize(
+    ("request_", "told"),
+    [
+        (GET + b"Connection: Close\r\n\r\n", b"\r\n\r\nGET /a b c=d 0\n"),
+        (GET.replace(b"1.1", b"1.0") + b"\r\n", b"\r\n\r\nGET /a b c=d 0\n"),
+        (GET.replace(b"GET", b"HEAD") + b"Connection: close\r\n\r\n", b"\r\n\r\n"),
+        (GET.replace(b"/a%20b?c=d", b"http://x/a%20b?c=d") + b"Connection: close\r\n\r\n", b"GET /a b c=d 0\n"),
+    ],
+)
+async def test_who_asks_to_close_is_told_so(tmp_path: Path, request_: bytes, told: bytes) -> None:
+    answer = await exchange(tmp_path, App(), request_, until=told)
+    assert answer.startswith(b"HTTP/1.1 200 ")
+    assert b"connection: close\r\n" in answer
+    assert answer.endswith(told)
+
+
+async def test_who_waits_for_a_word_before_the_body_gets_it(tmp_path: Path) -> None:
+    head = b"POST /p HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
+    answer = await exchange(tmp_path, App(), head, b"hi", until=b"POST /p  2\n")
+    assert answer.startswith(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 ")
+
+
+@pytest.mark.parametrize(
+    ("head", "status"),
+    [
+        (GET + b"Host: y\r\n\r\n", 400),
+        (GET + b"Content-Length: 1\r\nContent-Length: 1\r\n\r\n", 400),
+        (GET + b"Content-Length: +1\r\n\r\n", 400),
+        (GET + b"Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n", 400),
+        (GET + b"A: b\r\n folded\r\n\r\n", 400),
+        (GET + b"A : b\r\n\r\n", 400),
+        (GET + b"A: b\nC: d\r\n\r\n", 400),
+        (GET + b"A: b\rC: d\r\n\r\n", 400),
+        (GET + b"A: \0\r\n\r\n", 400),
+        (GET + b"A: " + b"b" * 32_768 + b"\r\n\r\n", 431),
+        (b"GET / HTTP/1.1\r\n\r\n", 400),
+        (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 505),
+    ],
+)
+async def test_what_could_be_read_in_two_ways_ends_the_connection(tmp_path: Path, head: bytes, status: int) -> None:
+    answer = await exchange(tmp_path, App(), head + GET + b"\r\n", until=b"\r\n\r\n")
+    assert answer.startswith(b"HTTP/1.1 %d " % status)
+    assert answer.count(b"HTTP/1.1 ") == 1
+
+
+@pytest.mark.parametrize(
+    "request_", [GET.replace(b"/a%20b", b"/quoted") + b"\r\n", CHUNKED.replace(b"/chunks", b"/quoted")]
+)
+async def test_an_answer_that_quotes_another_one_comes_at_once(tmp_path: Path, request_: bytes) -> None:
+    answer = await exchange(tmp_path, App(), request_, until=b"HTTP/1.1 200 OK\n")
+    assert answer.count(b"HTTP/1.1 200") == 2
+
+
+async def test_http_1_0_needs_no_host_and_keep_alive_is_confirmed(tmp_path: Path) -> None:
+    first = b"GET /first HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
+    answer = await exchange(tmp_path, App(), first, b"GET /second HTTP/1.0\r\n\r\n", until=b"GET /second")
+    assert b"connection: keep-alive\r\n\r\nGET /first" in answer
+    assert b"connection: close\r\n\r\nGET /second" in answer
+
+
+async def test_empty_line_before_a_request_is_ignored(tmp_path: Path) -> None:
+    answer = await exchange(tmp_path, App(), b"\r\n" + CHUNKED + b"\r\n", GET + b"\r\n", until=b"GET /a b")
+    assert answer.count(b"HTTP/1.1 200 ") == 2
+
+
+HAPROXY = """
+global
+    maxconn 10
+defaults
+    mode http
+    timeout connect 10s
+    timeout client 10s
+    timeout server 10s
+listen api
+    bind unix@{directory}/front
+    option httpchk GET /health/ready
+    option log-health-checks
+    server node unix@{directory}/socket check inter 10s
+"""
+
+
+@pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed; tools/prepare-host installs it")
+async def test_default_haproxy_health_check_passes(tmp_path: Path, nursery: trio.Nursery) -> None:
+    where = server.Listening(host="127.0.0.1", port=0, socket_path=tmp_path / "socket")
+    await nursery.start(server.serve, loaded(App()), None, where)
+    (tmp_path / "haproxy.cfg").write_text(HAPROXY.format(directory=tmp_path))
+    command = ["haproxy", "-db", "-f", tmp_path / "haproxy.cfg"]
+    haproxy = await nursery.start(partial(trio.run_process, command, stderr=subprocess.PIPE, check=False))
+    log = b""
+    with trio.fail_after(30):
+        while b"check duration" not in log:
+            piece = await haproxy.stderr.receive_some()
+            assert piece, log
+            log += piece
+    assert b"Layer7 check passed" in log

@@ -1,0 +1,34 @@
+"""Whoever lists very many jobs keeps nobody else waiting."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import trio
+
+from node.api.jobs.job_list import own_jobs
+from scheduler.job_list import JobFilter
+
+
+async def test_others_get_their_turn_between_the_parts_of_a_list() -> None:
+    turns, seen = 0, []
+
+    async def take_turns() -> None:
+        nonlocal turns
+        while True:
+            turns += 1
+            await trio.lowlevel.checkpoint()
+
+    class Jobs:
+        def jobs_by_parts(self, _: JobFilter) -> Any:
+            for _part in range(5):
+                seen.append(turns)
+                yield []
+
+    jobs: Any = Jobs()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(take_turns)
+        await trio.lowlevel.checkpoint()
+        await own_jobs(jobs, JobFilter())
+        nursery.cancel_scope.cancel()
+    assert len(set(seen)) >= 3, "who is first of two that are ready is chance, so two parts may follow each other"

@@ -1,0 +1,53 @@
+"""Metrics and health: what monitoring reads without a token, by the rules of Prometheus' own parser."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from prometheus_client.openmetrics.parser import text_string_to_metric_families as openmetrics
+from prometheus_client.parser import text_string_to_metric_families as prometheus
+
+from node.api.cluster.metrics import NodeCollector
+from node.base.host.inventory import Pressure
+from node.driver.timings import Measures, Timings
+
+
+async def test_metrics_are_read_by_prometheus_in_both_formats(cluster) -> None:
+    async with cluster["n1"].client(None) as client:
+        plain = await client.get("/metrics")
+        open_text = await client.get("/metrics", headers={"accept": "application/openmetrics-text; version=1.0.0"})
+    values = {sample.name: sample.value for family in prometheus(plain.text) for sample in family.samples}
+    assert values["fofoca_node_capacity_cpu_cores"] == 2.0
+    assert values["fofoca_node_committed_memory_bytes"] == 1 << 30
+    assert values["fofoca_queue_leader"] == 1
+    assert "process_cpu_seconds_total" in values
+    assert len(list(openmetrics(open_text.text))) > 20
+
+
+async def test_what_tasks_wait_for_is_told_apart_from_what_their_host_waits_for(cluster) -> None:
+    def waiting(pressure: Pressure | None) -> dict[str, float]:
+        services = replace(cluster["n1"].services, measures=lambda: Measures(pressure=pressure))
+        families = {each.name: each.samples for each in NodeCollector(services).collect()}
+        return {each.labels["resource"]: each.value for each in families["fofoca_tasks_pressure_ratio"]}
+
+    assert waiting(Pressure(cpu=2, memory=50, io=0)) == {"cpu": 0.02, "memory": 0.5, "io": 0}
+    assert set(waiting(None)) <= {"cpu", "memory", "io"}, "the host's, where it has no more to say"
+
+
+async def test_health_is_told_without_a_token_and_says_why_a_node_is_not_ready(cluster) -> None:
+    async with cluster["n1"].client(None) as client:
+        assert (await client.get("/health/live")).json() == {"live": True}
+        assert (await client.get("/health/ready")).json() == {"ready": True, "why": []}
+        cluster["n1"].states["n1"] = "down"
+        answer = await client.get("/health/ready")
+        assert (answer.status_code, answer.json()["ready"]) == (503, False)
+        assert answer.json()["why"]
+
+
+def test_a_histogram_counts_what_is_at_most_its_bound() -> None:
+    timings = Timings()
+    for value in (0.01, 0.011, 1000.0):
+        timings.starts.add(value)
+    counts = dict(timings.starts.buckets())
+    assert (counts["0.01"], counts["0.025"], counts["300.0"], counts["+Inf"]) == (1, 2, 2, 3)
+    assert Measures().counts == {}

@@ -1,0 +1,60 @@
+"""Users are told where a node without containers does not use their image, and where its instances listen."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from node.api.app import build
+from scheduler.model.job import State
+from tests.node.api.conftest import FakeCluster
+from tests.node.api.test_services_api import serving_node
+
+JOB = {"argv": ["true"], "image": "shop"}
+PLAIN = (("runtime", "process"),)
+IGNORED = "the image shop is ignored: {} no containers, so the host's own programs run there"
+
+
+@pytest.mark.parametrize(
+    ("runtimes", "image", "nodes"),
+    [
+        (("process",), "shop", ["the nodes that can take it have"]),
+        (("lxc", "process"), "shop", ["some nodes that can take it have"]),
+        (("lxc",), "shop", []),
+        (("process",), "", []),
+    ],
+)
+async def test_a_job_is_taken_with_a_warning_even_if_it_is_strict(
+    cluster: FakeCluster, runtimes: tuple[str, ...], image: str, nodes: list[str]
+) -> None:
+    cluster["n1"].jobs.of_nodes = runtimes
+    async with cluster["n1"].client() as client:
+        taken = (await client.post("/v1/jobs?strict=1", json={**JOB, "image": image})).json()
+    assert taken["id"] == 1001
+    assert taken.get("warnings", []) == [IGNORED.format(each) for each in nodes]
+    assert taken.get("warning_codes", []) == ["image-ignored"] * len(nodes)
+
+
+@pytest.mark.parametrize(
+    ("labels", "warned"), [(PLAIN, True), ((("runtime", "lxc"),), False), ((*PLAIN, ("stand-in", "n2")), False)]
+)
+async def test_a_job_names_its_nodes_that_have_no_containers(
+    cluster: FakeCluster, labels: tuple[tuple[str, str], ...], warned: bool
+) -> None:
+    cluster["n1"].jobs.labels = labels
+    async with cluster["n1"].client() as client:
+        job = (await client.post("/v1/jobs", json=JOB)).json()["id"]
+        cluster["n1"].jobs.move(job, State.RUNNING, "n1", 1)
+        shown = (await client.get(f"/v1/jobs/{job}")).json()
+    assert shown.get("warnings") == ([IGNORED.format("n1 has")] if warned else None)
+
+
+async def test_an_instance_that_is_a_plain_process_has_its_hosts_address() -> None:
+    node = serving_node("n1")
+    node.jobs.labels = PLAIN
+    node.app = build(replace(node.services, address="192.0.2.1:8642"))
+    async with node.client() as client:
+        shown = (await client.get("/v1/services/web")).json()
+    assert [each["addresses"] for each in shown["instances"]] == [["192.0.2.1"], []]
+    assert shown["warnings"] == [IGNORED.format("n1 has")]

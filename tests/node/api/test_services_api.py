@@ -1,0 +1,61 @@
+"""/v1/services: what this node knows of a service beside what its keeper does."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import trio
+import trio.testing
+
+from node.api.app import build
+from node.base.errors import PeerUnreachable
+from scheduler.model.job import JobKind, JobSpec, State
+from scheduler.model.resources import Resources
+from scheduler.model.service import InstanceView, Service, ServiceState, ServiceVersion, ServiceView
+from tests.node.api.conftest import FakeNode, make_cluster
+
+
+class Deaf:
+    """Peers that let every call run out of time."""
+
+    def register(self, _method: str, _receiver: object) -> None:
+        """The application is built a second time over the same node."""
+
+    async def call(self, node: str, _method: str, _payload: bytes, timeout_s: float) -> bytes:
+        await trio.sleep(timeout_s)
+        raise PeerUnreachable(node, "no answer")
+
+
+def serving_node(keeper: str) -> FakeNode:
+    """Return n1, which knows a service with an instance there and one on n2."""
+    spec = JobSpec(name="web", argv=("a",), image="shop", request=Resources(), kind=JobKind.SERVICE)
+    version = ServiceVersion(1, spec)
+    service = Service("ana", "web", 1, keeper, (version,), 1, proven=1, replicas=2)
+    instances = tuple(InstanceView(1000 + n, 0, f"n{n}", State.RUNNING, 1, ready=True) for n in (1, 2))
+    view = ServiceView(service, ServiceState.HEALTHY, instances)
+    machine = SimpleNamespace(
+        service_names_meant=lambda _owner, name, _image: [name],
+        service_keeper=lambda _key, _specs: keeper,
+        keeps_services=lambda _node: True,
+    )
+    node = make_cluster()["n1"]
+    control = SimpleNamespace(machine=machine, show=lambda _key: view, address_of=lambda _key: "240.0.0.9")
+    node.services = replace(node.services, peers=Deaf(), services=control)  # type: ignore[arg-type]
+    node.app = build(node.services)
+    return node
+
+
+async def test_an_instance_whose_node_is_silent_is_shown_as_such_before_it_counts_as_lost() -> None:
+    node = serving_node("n1")
+    node.states["n2"] = "suspect"
+    async with node.client() as client:
+        shown = (await client.get("/v1/services/web")).json()
+    assert [each["reason"] for each in shown["instances"]] == ["", "its node does not answer just now"]
+
+
+async def test_a_service_is_shown_soon_when_its_keeper_hangs(autojump_clock: trio.testing.MockClock) -> None:
+    async with serving_node("n2").client() as client:
+        began_s = trio.current_time()
+        assert (await client.get("/v1/services/web")).json()["keeper"] == "n2"
+    assert trio.current_time() - began_s < 3.0

@@ -1,0 +1,54 @@
+"""Where all users of a host call, one agent listens: another one neither takes the place nor removes it."""
+
+from __future__ import annotations
+
+import socket
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from node.api.framework.server import Listening, serve
+
+
+async def _nothing(*_: object) -> None:
+    pass
+
+
+def listening(folder: Path, name: str) -> Listening:
+    return Listening(
+        host="127.0.0.1", port=0, socket_path=folder / name / "api.sock", users_socket=folder / "users" / "api.sock"
+    )
+
+
+def is_served(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as asking:
+        return asking.connect_ex(str(path)) == 0
+
+
+async def test_a_second_agent_leaves_the_users_of_the_first_one_alone(tmp_path: Path) -> None:
+    first, second = (listening(tmp_path, name) for name in ("first", "second"))
+    start = partial(serve, _nothing, _nothing)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(start, first)
+        inode = first.users_socket.stat().st_ino
+        async with trio.open_nursery() as other:
+            await other.start(start, second)
+            assert is_served(second.socket_path)
+            assert first.users_socket.stat().st_ino == inode
+            other.cancel_scope.cancel()
+        assert is_served(first.users_socket)
+        assert not second.socket_path.exists()
+        nursery.cancel_scope.cancel()
+    assert not first.users_socket.exists()
+
+
+async def test_what_an_agent_before_left_is_replaced(tmp_path: Path) -> None:
+    where = listening(tmp_path, "first")
+    where.users_socket.parent.mkdir()
+    with socket.socket(socket.AF_UNIX) as left:
+        left.bind(str(where.users_socket))
+    async with trio.open_nursery() as nursery:
+        await nursery.start(partial(serve, _nothing, _nothing), where)
+        assert is_served(where.users_socket)
+        nursery.cancel_scope.cancel()

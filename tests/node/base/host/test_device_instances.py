@@ -1,0 +1,217 @@
+"""Resources that are devices: as operators write them, as their makers' toolkits describe them, and who has which."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import trio
+
+from node.base.config.sections import ResourcesSection
+from node.base.errors import InvalidConfig
+from node.base.host.cgroups.devices import merged
+from node.base.host.device_watch import DeviceWatch
+from node.base.host.devices.cdi import Device, read_kinds
+from node.base.host.devices.device_instances import InstancePool, Instances, amounts, read_instances, rules
+from node.base.host.errors import HostError
+
+# What `nvidia-ctk cdi generate` writes, with devices that every machine has.
+NVIDIA = """---
+cdiVersion: 0.5.0
+kind: nvidia.com/gpu
+devices:
+    - name: "0"
+      containerEdits: {{deviceNodes: [{{path: /dev/zero}}]}}
+    - name: GPU-4cf8db2d-06c0-7d70-1a51-e59b25b2c16c
+      containerEdits: {{deviceNodes: [{{path: /dev/zero}}]}}
+    - name: "1"
+      containerEdits: {{deviceNodes: [{{path: /dev/full}}]}}
+    - name: all
+      containerEdits: {{deviceNodes: [{{path: /dev/zero}}, {{path: /dev/full}}]}}
+containerEdits:
+    env: [NVIDIA_VISIBLE_DEVICES=void]
+    deviceNodes: [{{path: /dev/nvidiactl, hostPath: /dev/null, permissions: rwm}}]
+    hooks: [{{hookName: createContainer, path: /usr/bin/nvidia-cdi-hook, args: [nvidia-cdi-hook, update-ldcache]}}]
+    mounts:
+        - {{hostPath: {lib}/libcuda.so.535.1, containerPath: /usr/lib/libcuda.so.535.1, options: [ro, nosuid, bind]}}
+        - {{hostPath: /nowhere/libnone.so, containerPath: /usr/lib/libnone.so}}
+"""
+
+
+@pytest.fixture
+def described(tmp_path: Path) -> Path:
+    """A folder of descriptions."""
+    lib, folder = tmp_path / "lib", tmp_path / "cdi"
+    lib.mkdir()
+    folder.mkdir()
+    (lib / "libcuda.so.535.1").touch()
+    (lib / "libcuda.so.1").symlink_to("libcuda.so.535.1")
+    (lib / "libcudart.so.12").touch()
+    (folder / "nvidia.yaml").write_text(NVIDIA.format(lib=lib))
+    return folder
+
+
+def test_no_description_is_left_out_however_many_there_are(tmp_path: Path) -> None:
+    names = {f"example.com/c{number}" for number in range(100)}
+    for number, name in enumerate(names):
+        (tmp_path / f"{number}.json").write_text(json.dumps({"kind": name, "devices": []}))
+    assert set(read_kinds([tmp_path])) == names
+
+
+def test_each_single_device_is_found_once(described: Path) -> None:
+    kind = read_kinds([described])["nvidia.com/gpu"]
+    assert kind.single() == ["0", "1"]
+    whole = kind.common + kind.devices["1"]
+    assert whole.devices == (
+        Device(Path("/dev/null"), "c 1:3 rwm", "/dev/nvidiactl", open=True),
+        Device(Path("/dev/full"), "c 1:7 rw", "/dev/full", open=True),
+    )
+    assert whole.env == (("NVIDIA_VISIBLE_DEVICES", "void"),)
+
+
+def test_libraries_are_there_under_the_names_that_programs_ask_for(described: Path) -> None:
+    files = read_kinds([described])["nvidia.com/gpu"].common.files
+    assert [each.target for each in files] == ["/usr/lib/libcuda.so.535.1", "/usr/lib/libcuda.so.1"]
+
+
+def test_a_description_that_is_none_is_left_out(described: Path) -> None:
+    for name, text in (
+        ("a.json", "{"),
+        ("b.json", '{"kind": "x"}'),
+        ("c.yaml", "- 1"),
+        ("d.yaml", "a: {"),
+        ("e.txt", ""),
+    ):
+        (described / name).write_text(text)
+    assert list(read_kinds([described, described / "missing"])) == ["nvidia.com/gpu"]
+
+
+def test_the_gpus_of_a_host_are_found_unless_they_are_named(described: Path) -> None:
+    kinds = read_kinds([described])
+    assert amounts({}, read_instances({}, kinds, find=True)) == {"gpu": 2}
+    assert amounts({}, read_instances({}, kinds, find=False)) == {}
+    assert amounts({"gpu": "0"}, read_instances({"gpu": "0"}, kinds, find=True)) == {}
+    named = {
+        "gpu": "a100:nvidia.com/gpu=0 t4:nvidia.com/gpu=1 nvidia.com/gpu=7",
+        "fpga": "/dev/null+/dev/zero",
+        "x": "3",
+    }
+    instances = read_instances(named, kinds, find=True)
+    assert amounts(named, instances) == {"gpu": 2, "gpu/a100": 1, "gpu/t4": 1, "fpga": 1, "x": 3}
+    assert rules(instances) == ["c 1:3 rw", "c 1:3 rwm", "c 1:5 rw", "c 1:7 rw"]
+
+
+def test_gpus_that_are_described_several_times_are_there_once(described: Path) -> None:
+    again = {
+        "management.nvidia.com/gpu": {"all": ["/dev/zero", "/dev/full"]},
+        "k8s.device-plugin.nvidia.com/gpu": {"GPU-1": ["/dev/zero"], "GPU-2": ["/dev/full"]},
+        "amd.com/gpu": {"0": ["/dev/random"]},
+    }
+    for kind, devices in again.items():
+        listed = [
+            {
+                "name": name,
+                "containerEdits": {"deviceNodes": [{"path": f"/else{path}", "hostPath": path} for path in paths]},
+            }
+            for name, paths in devices.items()
+        ]
+        text = json.dumps({"cdiVersion": "0.5.0", "kind": kind, "devices": listed})
+        (described / f"{kind.replace('/', '-')}.json").write_text(text)
+    gpus = read_instances({}, read_kinds([described]), find=True)["gpu"]
+    assert [each.source for each in gpus] == ["amd.com/gpu=0", "nvidia.com/gpu=0", "nvidia.com/gpu=1"]
+
+
+def test_devices_are_written_as_lists_and_texts() -> None:
+    read = ResourcesSection.read(
+        {"extra": {"gpu": ["a100:/dev/nvidia0", "/dev/nvidia1"], "x": "3", "y": "nvidia.com/gpu"}}
+    )
+    assert read.extra == {"gpu": "a100:/dev/nvidia0 /dev/nvidia1", "x": "3", "y": "nvidia.com/gpu"}
+    for wrong in (["/etc/passwd"], "three", ["/dev/a b"], [3], []):
+        with pytest.raises(InvalidConfig, match=r"resources\.extra\.gpu"):
+            ResourcesSection.read({"extra": {"gpu": wrong}})
+
+
+def pool(path: Path) -> InstancePool:
+    extra = {"gpu": "a100:/dev/null a100:/dev/zero t4:/dev/full /dev/random"}
+    return InstancePool(path / "devices.json", read_instances(extra, {}, find=False))
+
+
+def test_devices_are_given_back_where_that_can_not_be_written(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    own = pool(tmp_path / "data")
+    own.take("a", {"gpu": 2})
+    (tmp_path / "data").rename(tmp_path / "away")
+    own.give_back("a")
+    assert not own.holders()
+
+
+def test_a_device_has_one_holder_until_it_is_given_back(tmp_path: Path) -> None:
+    own = pool(tmp_path)
+    one, two = (own.take(name, {"gpu": 2})["gpu"] for name in "ab")
+    assert {each.source for each in (*one, *two)} == {"/dev/null", "/dev/zero", "/dev/full", "/dev/random"}
+    with pytest.raises(HostError, match="1 of gpu are asked for"):
+        own.take("c", {"gpu": 1})
+    again = pool(tmp_path)  # the agent's next start
+    assert again.take("a", {"gpu": 2})["gpu"] == one
+    again.give_back("a")
+    again.give_back("a")
+    assert again.take("c", {"gpu": 2})["gpu"] == one
+
+
+def test_who_names_a_type_gets_it_and_who_names_none_leaves_the_rare_ones(tmp_path: Path) -> None:
+    own = pool(tmp_path)
+    assert [each.type for each in own.take("a", {"gpu": 1})["gpu"]] == ["a100"]
+    assert "t4" in [each.type for each in own.take("b", {"gpu": 2, "gpu/t4": 1})["gpu"]]
+    with pytest.raises(HostError, match="gpu/t4"):
+        own.take("c", {"gpu": 1, "gpu/t4": 1})
+
+
+def test_who_is_granted_a_device_that_all_may_use_has_one_rule_for_it() -> None:
+    """The kernel merges them, and the group is compared with what was written."""
+    assert merged(["c 1:7 rwm", "c 1:7 rw", "c 10:229 mr"]) == {"c 1:7 rwm", "c 10:229 rm"}
+
+
+def test_symlink_hook_is_emulated_and_other_edits_are_reported(
+    described: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    links = [
+        "--link", "libcuda.so::/usr/lib/libchained.so",
+        "--link=libcuda.so.1::/usr/lib/libcuda.so",
+        "--link", "../libcuda.so.535.1::/usr/lib/gbm/backend.so",
+        "--link", "libcuda.so.535.1::/usr/lib/libcuda.so.1",
+        "--link", "loop::/usr/lib/loop",
+    ]  # fmt: skip
+    hooks = [
+        {"path": "/usr/bin/nvidia-ctk", "args": ["nvidia-ctk", "hook", "create-symlinks", *links]},
+        {"path": "/usr/bin/nvidia-cdi-hook", "args": ["nvidia-cdi-hook", "enable-cuda-compat"]},
+    ]
+    spec = described / "nvidia.yaml"
+    spec.write_text(spec.read_text().replace("hooks: [", f"hooks: [{json.dumps(hooks)[1:-1]}, "))
+    files = read_kinds([described])["nvidia.com/gpu"].common.files
+    names = ["libcuda.so.535.1", "libcuda.so.1", "libchained.so", "libcuda.so", "gbm/backend.so"]
+    assert [each.target for each in files] == [f"/usr/lib/{name}" for name in names]
+    assert {each.path.name for each in files} == {"libcuda.so.535.1"}
+    logged = str([vars(record) for record in caplog.records])
+    for reported in ("enable-cuda-compat is not run", "/usr/lib/loop does not lead", "libnone.so does not exist"):
+        assert reported in logged
+    assert "update-ldcache" not in logged
+
+
+async def test_late_and_changed_specs_are_read(described: Path, autojump_clock: object, nursery: trio.Nursery) -> None:
+    late = described.with_name("late")
+    watch = DeviceWatch({}, find=True, folders=[late])
+    assert watch.instances == {}
+    send, changes = trio.open_memory_channel[Instances](0)
+    nursery.start_soon(watch.run, send.send)
+    described.rename(late)
+    assert amounts({}, await changes.receive()) == {"gpu": 2}
+
+    library = late.with_name("lib") / "libcuda.so.535.1"
+    library.rename(library.with_name("libcuda.so.550.2"))
+    assert (await changes.receive())["gpu"][0].edits.files == ()
+    spec = late / "nvidia.yaml"
+    spec.write_text(spec.read_text().replace("535.1", "550.2"))
+    assert [each.target for each in (await changes.receive())["gpu"][0].edits.files] == ["/usr/lib/libcuda.so.550.2"]
+    spec.unlink()
+    assert await changes.receive() == {}

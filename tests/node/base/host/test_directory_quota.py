@@ -1,0 +1,66 @@
+"""The file system keeps a user's own volumes from growing beyond their bound, where it has quotas."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from node.base.host.mounts.directory_quota import make_bounded, rename_in_place
+
+MIB = 1 << 20
+DISKS = {
+    "btrfs": (("mkfs.btrfs", "-q"), "loop"),
+    "ext4": (("mkfs.ext4", "-qF", "-O", "quota,project", "-E", "quotatype=prjquota"), "loop,prjquota"),
+    "xfs": (("mkfs.xfs", "-q"), "loop,prjquota"),
+}
+
+
+def run(*words: object) -> None:
+    subprocess.run([str(word) for word in words], check=True, capture_output=True, timeout=30)
+
+
+def fits(path: Path, size: int) -> bool:
+    """Whether a file of this size can be written without the capability to go beyond quotas, as from a container."""
+    write = ["dd", "if=/dev/zero", f"of={path}", "bs=1M", f"count={size // MIB}", "conv=fsync"]
+    command = ["setpriv", "--bounding-set", "-sys_resource", *write]
+    return subprocess.run(command, capture_output=True, check=False, timeout=30).returncode == 0
+
+
+@pytest.mark.root
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounts disks")
+@pytest.mark.parametrize("kind", DISKS)
+def test_no_more_fits_below_a_folder_than_its_bound(tmp_path: Path, kind: str) -> None:
+    make, options = DISKS[kind]
+    if shutil.which(make[0]) is None:
+        pytest.skip(f"no {make[0]}")
+    disk, mounted = tmp_path / "disk", tmp_path / "mounted"
+    mounted.mkdir()
+    with disk.open("wb") as file:
+        file.truncate(320 * MIB)
+    run(*make, disk)
+    try:
+        run("mount", "-o", options, disk, mounted)
+    except subprocess.CalledProcessError as error:
+        pytest.skip(f"this kernel has no quotas for it: {error.stderr.decode().strip()}")
+    try:
+        if kind == "btrfs":
+            assert not make_bounded(mounted / "too-early", 10 * MIB), "nobody has switched quotas on"
+            run("btrfs", "quota", "enable", mounted)
+        assert make_bounded(mounted / "ana", 10 * MIB)
+        assert make_bounded(mounted / "bo", 10 * MIB)
+        (mounted / "cleo/older/inner").mkdir(parents=True)
+        make_bounded(mounted / "cleo", 10 * MIB)
+        rename_in_place(mounted / "cleo/older", "renamed")  # It predates the quota.
+        (mounted / "cleo/renamed/inner").rename(mounted / "cleo/renamed/still-movable")
+        (mounted / "ana/data").mkdir()
+        assert fits(mounted / "ana/data/some", 5 * MIB)
+        assert not fits(mounted / "ana/data/more", 20 * MIB)
+        assert fits(mounted / "bo/some", 5 * MIB)
+        assert make_bounded(mounted / "ana", 60 * MIB), "as after a change of the configuration"
+        assert fits(mounted / "ana/data/more", 20 * MIB)
+    finally:
+        run("umount", mounted)

@@ -1,0 +1,23 @@
+"""Small files on disks that have no room."""
+
+from __future__ import annotations
+
+import resource
+from pathlib import Path
+
+import pytest
+
+from node.base.host.durable_file import ensure_content
+
+
+def test_a_file_that_says_what_it_should_needs_no_room(tmp_path: Path) -> None:
+    path = tmp_path / "seccomp"
+    ensure_content(path, "deny")
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, hard))
+    try:
+        ensure_content(path, "deny")
+        with pytest.raises(OSError):
+            ensure_content(path, "deny more")
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))

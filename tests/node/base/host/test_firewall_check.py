@@ -1,0 +1,92 @@
+"""`fofoca node check` says which rules of iptables-legacy containers lack, and its fix is taken; it reads owned tables.
+
+All other firewalls are in tests/end_to_end/test_host_environments.py.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+CLOSE = "iptables-legacy -P INPUT DROP && iptables-legacy -P FORWARD DROP"
+LINES = """
+import subprocess
+import sys
+from node.base.host.preflight.firewall import check_firewall
+from node.base.host.preflight.host_view import HostView
+
+def looked(names):
+    findings = list(check_firewall(HostView()))
+    print(*names, *(f"{each.name}={each.severity}" for each in findings))
+    return {each.name: each.fix for each in findings}
+
+def load(line):
+    subprocess.run(line, shell=True, check=True)
+
+looked(["before"])
+load(sys.argv[1])
+fixes = looked(["dropping"])
+load(fixes["firewall, forward"])
+looked(["forwarding"])
+load(fixes["firewall, input"])
+looked(["answering"])
+"""
+
+
+@pytest.mark.root
+def test_a_firewall_that_drops_what_containers_send_is_named_until_it_has_rules_for_their_bridge() -> None:
+    program = "iptables-legacy"
+    if not (shutil.which("unshare") and shutil.which(program)):
+        pytest.skip(f"needs util-linux and {program}")
+    if subprocess.run(["unshare", "--net", program, "-S"], capture_output=True, check=False).returncode:
+        pytest.skip(f"this kernel has no {program}")
+    command = ["unshare", "--net", sys.executable, "-c", LINES, CLOSE]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == [
+        "before firewall, input=ok firewall, forward=ok",
+        "dropping firewall, input=warning firewall, forward=warning",
+        "forwarding firewall, input=warning firewall, forward=ok",
+        "answering firewall, input=ok firewall, forward=ok",
+    ]
+
+
+OWNED = """
+(echo 'table inet own { flags owner; chain in { type filter hook input priority 0; policy drop; }; }'; exec sleep 60) |
+    nft --interactive >/dev/null &
+until nft list ruleset | grep -q policy; do sleep 0.05; done
+"$1" -c "
+from node.base.host.preflight.firewall import check_firewall
+from node.base.host.preflight.host_view import HostView
+print(*(f'{each.name}={each.severity}' for each in check_firewall(HostView())))"
+"""
+
+
+@pytest.mark.root
+def test_a_table_that_belongs_to_a_program_closes_like_any() -> None:
+    """firewalld's do from 2.1 on."""
+    if not (shutil.which("unshare") and shutil.which("nft")):
+        pytest.skip("needs util-linux and nft")
+    command = ["unshare", "--net", "--pid", "--fork", "--kill-child", "bash", "-c", OWNED, "bash", sys.executable]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert done.stdout.split() == ["firewall,", "input=warning", "firewall,", "forward=ok"], done.stderr
+
+
+@pytest.mark.root
+@pytest.mark.skipif(not (shutil.which("unshare") and shutil.which("nft")), reason="needs util-linux and nft")
+def test_forward_chain_that_accepts_only_the_bridge_is_reported() -> None:
+    script = """
+import subprocess
+from node.base.host.preflight.firewall import check_firewall
+from node.base.host.preflight.host_view import HostView
+host = HostView()
+chain = f"type filter hook forward priority 0; policy drop; iifname {host.bridge} accept; oifname {host.bridge} accept;"
+subprocess.run(["nft", "table inet own { chain on { " + chain + " }; }"], check=True)
+(fix,) = [each.fix for each in check_firewall(host) if each.severity != "ok"]
+subprocess.run(fix, shell=True, check=True)
+assert all(each.severity == "ok" for each in check_firewall(HostView()))
+"""
+    subprocess.run(["unshare", "--net", sys.executable, "-c", script], check=True, timeout=60)

@@ -1,0 +1,106 @@
+"""One reader of heads for all who speak HTTP: strict in every line, and quick whatever comes."""
+
+from __future__ import annotations
+
+import random
+import time
+
+import h11
+import pytest
+import trio
+
+from node.base.http.heads import HeadTooLarge, Malformed, next_head, read_head, read_length, read_raw_head
+
+HEAD = b"GET / HTTP/1.1\r\nHost: x\r\nEmpty:\r\nBlanks: \t a  b\t \r\nLast:\xe9"
+
+
+def test_names_stay_as_they_were_sent_and_values_lose_the_blanks_around_them() -> None:
+    fields = [("Host", "x"), ("Empty", ""), ("Blanks", "a  b"), ("Last", "\xe9")]
+    assert read_head(HEAD) == ("GET / HTTP/1.1", fields)
+    raw = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in fields]
+    assert read_raw_head(HEAD) == (b"GET / HTTP/1.1", raw)
+    assert read_head(b"GET / HTTP/1.1") == ("GET / HTTP/1.1", [])
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        (b"A: b\nC: d", "does not end in CR LF"),
+        (b"A: b\rC: d", "does not end in CR LF"),
+        (b"A: b\0", "control character"),
+        (b"A: b\x7f", "control character"),
+        (b"A: b\r\n folded", "folded"),
+        (b"A: b\r\n\tfolded", "folded"),
+        (b"A : b", "no field"),
+        (b": b", "no field"),
+        (b"A", "no field"),
+        (b"", "no field"),
+        (b"A\xe9: b", "no field"),
+        (b"A: b\r\n", "no field"),
+        (b"A" * 257 + b": b", "no field"),
+    ],
+)
+def test_what_two_readers_could_understand_differently_is_refused(line: bytes, why: str) -> None:
+    for head in (HEAD + b"\r\n" + line, b"GET / HTTP/1.1\r\n" + line + b"\r\nHost: x"):
+        for read in (read_head, read_raw_head):
+            with pytest.raises(Malformed, match=why):
+                read(head)
+
+
+@pytest.mark.parametrize("text", [b"", b"+1", b"-1", b"1 ", b"1, 1", b"0x1", b"1" * 16, "²", "٣"])
+def test_a_length_is_one_whole_number(text: bytes | str) -> None:
+    assert read_length(b"012") == read_length("12") == 12
+    assert read_length(text) is None
+
+
+async def test_a_head_in_pieces_is_the_same_and_a_wrong_one_is_refused_before_its_end() -> None:
+    async def next_of(sent: bytes, piece: int, bytes_max: int = 100) -> tuple[bytes | None, bytes]:
+        buffer, pieces = bytearray(), iter([sent[at : at + piece] for at in range(0, len(sent), piece)])
+
+        async def more() -> bool:
+            await trio.lowlevel.checkpoint()
+            came = next(pieces, b"")
+            buffer.extend(came)
+            return bool(came)
+
+        return await next_head(buffer, more, bytes_max), bytes(buffer)
+
+    for piece in (1, 2, 3, 1_000):
+        head, rest = await next_of(HEAD + b"\r\n\r\nbody", piece)
+        assert (head, b"body".startswith(rest)) == (HEAD, True)
+        assert await next_of(HEAD, piece) == (None, HEAD)
+        with pytest.raises(Malformed, match="CR LF"):
+            await next_of(b"GET / HTTP/1.1\nHost", piece)
+        with pytest.raises(HeadTooLarge, match="passes 10 bytes"):
+            await next_of(HEAD + b"\r\n\r\n", piece, 10)
+
+
+@pytest.mark.parametrize("piece", [b" ", b"a ", b"a", b"a:", b"a:\r\n", b"a: \t", b"\r\n", b"\xff"])
+def test_no_head_takes_long(piece: bytes) -> None:
+    head = b"GET / HTTP/1.1\r\nA:" + piece * (64 * 1024 // len(piece)) + b"\0"
+    begun_s = time.process_time()
+    with pytest.raises(Malformed):
+        read_head(head)
+    assert time.process_time() - begun_s < 0.5
+
+
+def test_what_is_taken_means_the_same_to_another_reader() -> None:
+    rng, same = random.Random(3), 0
+    pieces = (b"\r\n", b"\n", b"\r", b" ", b"\t", b":", b"\0", b"\x7f", b"\xe9", b"\x85", b"\xa0", b"\x0b", b"", b",")
+    for _ in range(4_000):
+        head = bytearray(HEAD)
+        for _ in range(rng.randrange(1, 4)):
+            at = rng.randrange(len(head))
+            head[at : at + rng.randrange(3)] = rng.choice(pieces)
+        other = h11.Connection(h11.SERVER)
+        other.receive_data(bytes(head) + b"\r\n\r\n")
+        try:
+            line, fields = read_raw_head(bytes(head))
+            request = other.next_event()
+        except (Malformed, h11.RemoteProtocolError):
+            continue
+        assert isinstance(request, h11.Request)
+        assert line == b"%b %b HTTP/%b" % (request.method, request.target, request.http_version)
+        assert [(name.lower(), value) for name, value in fields] == list(request.headers), head
+        same += 1
+    assert same > 100

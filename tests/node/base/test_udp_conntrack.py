@@ -1,0 +1,83 @@
+"""Who sends datagrams from one port for long is led on when what takes them is gone."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+SCRIPT = """
+import socket, subprocess
+from node.containers.network.conntrack import forget_datagrams
+
+def run(line):
+    subprocess.run(line, shell=True, check=True)
+
+def bound(address):
+    server = socket.socket(type=socket.SOCK_DGRAM)
+    server.bind((address, 53))
+    server.settimeout(5)
+    return server
+
+run("ip link set lo up; ip address add 10.1.1.1/24 dev lo; ip address add 10.1.1.2/24 dev lo")
+run("ip route add 10.9.9.9 dev lo")
+run("nft 'table inet t { chain a { type nat hook output priority -100; ip daddr 10.9.9.9 dnat ip to 10.1.1.2; }; }'")
+old, new, client = bound("10.1.1.2"), bound("10.1.1.1"), socket.socket(type=socket.SOCK_DGRAM)
+client.connect(("10.9.9.9", 53))
+
+def sent(text, server):
+    client.send(text)
+    assert server.recv(9) == text
+
+sent(b"1", old)
+run("nft flush chain inet t a; nft add rule inet t a ip daddr 10.9.9.9 dnat ip to 10.1.1.1")
+sent(b"2", old)
+forget_datagrams([("10.1.1.2", 54), ("10.1.1.1", 0), ("fd00::1", 0)])
+sent(b"3", old)
+forget_datagrams([("10.1.1.2", 53)])
+sent(b"4", new)
+"""
+
+
+@pytest.mark.root
+@pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
+def test_datagrams_from_one_port_go_elsewhere_once_where_they_went_is_forgotten() -> None:
+    command = ["unshare", "--net", sys.executable, "-c", SCRIPT]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+LATE_BACKEND = """
+import socket, subprocess, sys
+from pathlib import Path
+from node.containers.network.container_network import ContainerNetwork, NetworkSettings
+from node.containers.network.nftables import Nftables
+from node.containers.network.pools import Range
+from node.containers.network.services.service_ports import ServiceRoute
+
+subprocess.run("ip link set lo up; ip address add 10.1.1.1/24 dev lo", shell=True, check=True)
+subprocess.run("ip link add v0 type veth; ip address add 10.2.2.1/24 dev v0", shell=True, check=True)
+settings = NetworkSettings({"": ("br0", Range.parse("10.77.0.0/24"))}, "test", range(1024, 9000), range(9000, 9100))
+network = ContainerNetwork(settings, Path(sys.argv[1]), Nftables())
+network.recover(())
+client = socket.socket(type=socket.SOCK_DGRAM)
+client.bind(("10.1.1.1", 0))
+for port in (6001, 6002):
+    client.sendto(b"early", ("10.2.2.1", 5514))
+    server = socket.socket(type=socket.SOCK_DGRAM)
+    server.bind(("10.1.1.2", port))
+    server.settimeout(5)
+    network.follow_services({("udp", 5514): ServiceRoute(four=(("10.1.1.2", port),))}, {})
+    client.sendto(b"late", ("10.2.2.1", 5514))
+    assert server.recv(9) == b"late"
+    network.follow_services({}, {})
+"""
+
+
+@pytest.mark.root
+@pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
+def test_steady_udp_client_reaches_a_service_that_starts_later_or_comes_back(tmp_path: Path) -> None:
+    subprocess.run(["unshare", "--net", sys.executable, "-c", LATE_BACKEND, tmp_path], timeout=60, check=True)

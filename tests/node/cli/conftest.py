@@ -1,0 +1,109 @@
+"""A command line whose agent is a table of prepared answers, and Pythons of two ages."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from node.base.client.api_client import Answer, target
+from node.base.errors import ApiProblem
+from node.cli import connect
+from node.cli.program import run
+
+
+@dataclass
+class PreparedAgent:
+    """Answers requests from a queue for each (method, path); the last answer is given again and again."""
+
+    answers: dict[tuple[str, str], list[Any]] = field(default_factory=dict)
+    asked: list[tuple[str, str, Any]] = field(default_factory=list)
+
+    def prepare(self, method: str, path: str, *answers: Any) -> None:
+        self.answers[(method, path)] = list(answers)
+
+    def showing(self, token: str) -> PreparedAgent:
+        return self
+
+    def get(self, path: str, *, read_timeout_s: float = 0, **query: Any) -> Answer:
+        return self._answer("GET", path, {name: value for name, value in query.items() if value is not None})
+
+    def post(self, path: str, body: Any, **query: Any) -> Answer:
+        return self._answer("POST", target(path, query), body)
+
+    def patch(self, path: str, body: Any, **query: Any) -> Answer:
+        return self._answer("PATCH", target(path, query), body)
+
+    def put(self, path: str, body: Any, **query: Any) -> Answer:
+        return self._answer("PUT", target(path, query), body)
+
+    def delete(self, path: str, **query: Any) -> Answer:
+        return self._answer("DELETE", target(path, query), None)
+
+    def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> Answer:
+        return self._answer("PUT", path, b"".join(chunks))
+
+    def get_stream(self, path: str, read_timeout_s: float, **query: Any) -> Iterator[bytes]:
+        yield self._answer("GET", target(path, query), None).body
+
+    def post_stream(self, path: str, body: Any, read_timeout_s: float) -> Iterator[bytes]:
+        whole = self._answer("POST", path, body).body
+        for start in range(0, len(whole), 7):
+            yield whole[start : start + 7]
+
+    def _answer(self, method: str, path: str, given: Any) -> Answer:
+        self.asked.append((method, path, given))
+        queue = self.answers.get((method, path))
+        if queue is None:
+            raise ApiProblem(404, {"title": "not found", "detail": f"no such thing: {path}"})
+        answer = queue.pop(0) if len(queue) > 1 else queue[0]
+        if isinstance(answer, Exception):
+            raise answer
+        if isinstance(answer, Answer):
+            return answer
+        return Answer(200, {}, json.dumps(answer).encode())
+
+
+@pytest.fixture
+def agent(monkeypatch: pytest.MonkeyPatch) -> PreparedAgent:
+    prepared = PreparedAgent()
+    monkeypatch.setattr(connect, "agents", lambda node_api=None: prepared)
+    return prepared
+
+
+@dataclass(frozen=True)
+class Result:
+    code: int
+    out: str
+    err: str
+
+
+@pytest.fixture
+def fofoca(capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
+    monkeypatch.delenv("FOFOCA_DEBUG", raising=False)
+
+    def call(*words: str) -> Result:
+        with pytest.raises(SystemExit) as ended:
+            run(words)
+        captured = capfdbinary.readouterr()
+        assert isinstance(ended.value.code, int)
+        return Result(ended.value.code, captured.out.decode(), captured.err.decode())
+
+    return call
+
+
+@pytest.fixture(params=["with filters", "before 3.11.4"])
+def filters(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unpack tar streams as Pythons do whose tarfile has filters, and as those before."""
+    if request.param == "before 3.11.4":
+        if hasattr(tarfile, "data_filter"):  # 3.14 filters unasked
+            trusting = staticmethod(tarfile.fully_trusted_filter)
+            monkeypatch.setattr(tarfile.TarFile, "extraction_filter", trusting)
+        for name in ("data_filter", "tar_filter"):
+            monkeypatch.delattr(tarfile, name, raising=False)
+    elif not hasattr(tarfile, "data_filter"):
+        pytest.skip("this Python has none")

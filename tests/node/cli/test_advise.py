@@ -1,0 +1,47 @@
+"""`fofoca advise`: what people and programs see, and what is changed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any
+
+from node.base.client.api_client import Answer
+
+MIB = 1 << 20
+ROW = {
+    "job": 3001, "name": "api", "owner": "ana", "kind": "service", "service": "api", "tasks": 3, "known_s": 7200.0,
+    "cpu_milli": 2000, "memory_bytes": 4096 * MIB, "memory_limit_bytes": 4096 * MIB, "needs_cpu_milli": 290,
+    "needs_memory_bytes": 900 * MIB, "ask_cpu_milli": 350, "ask_memory_bytes": 1088 * MIB,
+}  # fmt: skip
+PATH = "/v1/services/api?owner=ana"
+
+
+def test_what_to_ask_for_is_said_and_programs_get_json_alone_while_services_are_changed(
+    fofoca: Callable[..., Any], agent: Any
+) -> None:
+    agent.prepare("GET", "/v1/advice", [ROW])
+    agent.prepare("PATCH", PATH, {})
+    said = fofoca("advise").out
+    assert "3001 api (3 tasks): asks 2 cores and 4G, needs 0.29 cores and 900M; ask for 0.35 cores and 1.062G" in said
+    assert "in all 4.95 cores" in said
+    done = fofoca("advise", "--apply", "--json")
+    assert (json.loads(done.out), done.err) == ([ROW], "api: changed\n")
+    ((_, _, body),) = [each for each in agent.asked if each[0] == "PATCH"]
+    assert (body["cpu_milli"], body["limit"]) == (350, {"memory_bytes": 4096 * MIB})
+
+
+def test_what_would_come_free_and_what_more_is_needed_are_told_apart(fofoca: Callable[..., Any], agent: Any) -> None:
+    hungry = {**ROW, "cpu_milli": 100, "ask_cpu_milli": 1200, "ask_memory_bytes": 4096 * MIB, "tasks": 1}
+    agent.prepare("GET", "/v1/advice", [ROW, hungry])
+    last = fofoca("advise").out.splitlines()[-1]
+    assert last == "in all 4.95 cores and 8.812G would come free; 1.1 cores more would be asked for"
+
+
+def test_it_says_why_there_is_nothing_to_advise(fofoca: Callable[..., Any], agent: Any) -> None:
+    young = {**ROW, "ask_cpu_milli": None, "ask_memory_bytes": None}
+    agent.prepare("GET", "/v1/advice", Answer(200, {"x-fofoca-missing": "n3"}, b"[]"), [young])
+    done = fofoca("advise")
+    assert done.out == "nothing to advise: no job has run for more than some minutes\n"
+    assert "no answer from n3" in done.err
+    assert fofoca("advise").out == "nothing to advise; 1 of 1 jobs run for less than an hour\n"

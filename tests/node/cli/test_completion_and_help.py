@@ -1,0 +1,115 @@
+"""What helps to type: names that shells complete, the nearest command, the common options first."""
+
+import click
+import pytest
+from click.shell_completion import ShellComplete, get_completion_class
+
+from node.base.errors import AgentUnreachable
+from node.cli import completion, connect
+from node.cli.program import program
+
+
+def completed(*words):
+    *before, incomplete = words
+    items = ShellComplete(program, {}, "fofoca", "_FOFOCA_COMPLETE").get_completions(list(before), incomplete)
+    return [item.value for item in items]
+
+
+@pytest.mark.parametrize(
+    ("path", "answer", "words", "completions"),
+    [
+        ("/v1/jobs", [{"id": 1001, "name": "a", "state": "running"}, {"id": 2001, "name": "b", "state": "pending"}],
+         ("cancel", "1"), ["1001"]),
+        ("/v1/nodes", [{"name": "n1", "state": "alive"}, {"name": "m1", "state": "lost"}], ("drain", "n"), ["n1"]),
+        ("/v1/images", [{"name": "busybox", "tag": "latest"}], ("submit", "--image", "b"), ["busybox:latest"]),
+        ("/v1/settings", [{"kind": "user", "name": "ana"}], ("settings", "remove", "us"), ["user/ana"]),
+        ("/v1/services", [{"name": "web", "state": "healthy"}], ("service", "show", ""), ["web"]),
+        ("/v1/services", [{"name": "web", "state": "healthy"}], ("service", "deploy", ""), ["web"]),
+        ("/v1/keys", {"nodes": [{"ids": ["ab", "cd"]}, {"ids": ["cd", "ce"]}]}, ("keys", "use", "c"), ["cd", "ce"]),
+    ],
+)  # fmt: skip
+def test_shells_complete_what_the_cluster_has(agent, path, answer, words, completions):
+    agent.prepare("GET", path, answer)
+    assert completed(*words) == completions
+
+
+@pytest.mark.parametrize(
+    ("shell", "words", "at", "answer"),
+    [
+        ("bash", "submit --image = bu", 4, "plain,busybox:latest"),
+        ("bash", "submit --image =", 3, "plain,busybox:latest"),
+        ("bash", "submit --env A = 1 --image = bu", 8, "plain,busybox:latest"),
+        ("bash", "submit --env A = --image bu", 6, "plain,busybox:latest"),
+        ("bash", "submit --image=bu", 2, "plain,--image=busybox:latest"),  # where COMP_WORDBREAKS lacks the sign
+        ("bash", "submit --image = busybox --image", 6, "plain,busybox:latest"),
+        ("zsh", "submit --image=bu", 2, "plain\n--image=busybox:latest\n_"),
+        ("fish", "submit --image=bu", "--image=bu", "plain,--image=busybox:latest"),
+    ],
+)
+def test_an_options_value_is_completed_behind_its_sign_too(agent, monkeypatch, shell, words, at, answer):
+    agent.prepare("GET", "/v1/images", [{"name": "busybox", "tag": "latest"}])
+    monkeypatch.setenv("COMP_WORDS", "\n".join(["fofoca", *words.split()]))
+    monkeypatch.setenv("COMP_CWORD", str(at))
+    completion.register()
+    assert get_completion_class(shell)(program, {}, "fofoca", "_FOFOCA_COMPLETE").complete() == answer
+
+
+def test_without_an_agent_shells_complete_nothing_and_say_nothing(monkeypatch, capsys):
+    def nobody(_node_api=None):
+        raise AgentUnreachable("http://127.0.0.1:8642", "refused")
+
+    monkeypatch.setattr(connect, "agents", nobody)
+    assert completed("cancel", "1") == []
+    assert capsys.readouterr() == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("words", "meant"),
+    [
+        (["sumbit"], "'submit'? See `fofoca --help`"),
+        (["service", "dploy"], "'deploy'? See `fofoca service --help`"),
+        (["submit", "--netwrk", "host", "true"], "'--network'? See `fofoca submit --help`"),
+    ],
+)
+def test_a_misspelt_command_or_option_is_answered_by_the_nearest_one(fofoca, words, meant):
+    answer = fofoca(*words)
+    assert (answer.code, answer.out) == (2, "")
+    assert answer.err.endswith(f"; did you mean {meant}\n")
+
+
+@pytest.mark.parametrize("name", ["submit", "run"])
+def test_help_shows_common_options_first_and_each_option_once(name):
+    context = click.Context(program)
+    command = program.get_command(context, name)
+    text = command.get_help(click.Context(command, info_name=name, terminal_width=80))
+    assert text.index("--image") < text.index("--json" if name == "submit" else "--node-api") < text.index("--swap")
+    options = [option for each in command.params if isinstance(each, click.Option) for option in each.opts]
+    lines = [line.split()[0].rstrip(",") for line in text.splitlines() if line.startswith("  -")]
+    assert len(lines) == len(set(lines)) >= len(options) / 2
+    assert max(map(len, text.splitlines())) <= 80
+
+
+WITHOUT_JSON = """
+run logs exec cp top history lab.exec lab.console lab.log lab.demo image.export completion version
+cancel hold release requeue freeze thaw schedule.pause schedule.resume schedule.run schedule.rm
+service.rm site.rm site.sleep site.wake image.rm cordon uncordon drain reserve
+settings.set settings.load settings.remove registry.allow registry.login registry.rm token.create token.revoke
+keys.create keys.add keys.use keys.remove agent app.check node.restore node.repair node.shutdown slurm.install
+cluster.remove site.restart volume.rm volume.export volume.import
+lab.up lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot sim.model.lublin sim.model.services
+"""
+"""They pass on what others wrote, print one word or file, or only say that it is done."""
+
+
+def commands(group, *path):
+    for name in group.list_commands(click.Context(group)):
+        command = group.get_command(click.Context(group), name)
+        if isinstance(command, click.Group):
+            yield from commands(command, *path, name)
+        elif not command.hidden:
+            yield ".".join((*path, name)), command
+
+
+def test_what_prints_a_result_prints_it_as_json_too():
+    without = {name for name, each in commands(program) if not any("--json" in option.opts for option in each.params)}
+    assert without == set(WITHOUT_JSON.split())

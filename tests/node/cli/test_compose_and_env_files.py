@@ -1,0 +1,455 @@
+"""What people move in with: environment files and Compose files, as editors save them, and the words of other tools."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.cli.options.environment import variables
+from scheduler.model.spec.limits import UNLIMITED
+from scheduler.services import completion
+from tests.node.cli.test_service_commands import PATH, service
+
+ENVIRONMENT = """\
+# what the shop needs
+PLAIN=a b#c   # a remark
+
+export COLOUR=#fff
+QUOTED="two \\"words\\"\\nand a line"
+LITERAL='$HOME \\n'
+KEY="-----BEGIN
+MINE-----"
+SPACED = x
+URL=postgres://u:p@db/x?a=b
+EMPTY=
+OWN
+"""
+COMPOSE = """\
+version: "3.8"
+x-common: &common
+  restart: unless-stopped
+  environment: {MODE: production, DEBUG: on, OWN: }
+services:
+  web_shop:
+    <<: *common
+    image: "shop:${TAG:-1.4}"
+    command: ["--port", "80"]
+    ports: ["8022:22", 8080-8081:80-81/udp, {target: 443, published: 8443, protocol: tcp, mode: host}]
+    env_file: .env
+    volumes:
+      - homes:/srv:ro
+      - /cache
+      - {type: tmpfs, target: /b}
+      - ./init.sh:/docker-entrypoint.d/init.sh:ro
+    tmpfs: /a:size=16M
+    working_dir: /srv
+    healthcheck: {test: "curl -f localhost || exit $$?", interval: 1m30s, retries: 5}
+    depends_on: [db]
+    cap_drop: [ALL]
+    deploy:
+      replicas: 3
+      resources: {limits: {cpus: "0.50", memory: 512M}, reservations: {memory: 128M}}
+      placement: {constraints: ["node.labels.disk == ssd"]}
+    secrets: [key, {source: key, target: /etc/key}]
+    configs: [motd, {source: main, target: /etc/main.conf, mode: 0440}]
+  db:
+    image: postgres
+    privileged: true
+secrets:
+  key: {file: ./key.txt}
+configs:
+  motd: {content: "tag ${TAG}"}
+  main: {file: "${FILE:-main.conf}"}
+"""
+
+
+LITTLE_CPU: dict[str, Any] = {"cpu_milli": 100, "limits": {"cpu_weight": 100}}
+USUAL = {**LITTLE_CPU, "limit": {"memory_bytes": 2 << 30}}
+"""What services have that say nothing of CPU, or of memory either."""
+
+
+def of_project(name: str) -> dict[str, Any]:
+    return {"placement": {"labels": [completion.LABEL, f"compose={name}"]}}
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("OWN", "mine")
+    monkeypatch.delenv("TAG", raising=False)
+    (tmp_path / ".env").write_text("TAG=1.5\n")
+    (tmp_path / "key.txt").write_text("secret")
+    (tmp_path / "main.conf").write_text("main")
+    (tmp_path / "init.sh").write_text("#!/bin/sh")
+    (tmp_path / "init.sh").chmod(0o755)
+    (tmp_path / "compose.yaml").write_text(COMPOSE)
+    return tmp_path
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+def test_an_environment_file_is_read_as_compose_reads_it(folder: Path, encoding: str, end: str) -> None:
+    file = folder / "shop.env"
+    file.write_bytes(ENVIRONMENT.replace("\n", end).encode(encoding))
+    assert variables([str(file)], ["PLAIN=last", "OWN"]) == {
+        "PLAIN": "last", "COLOUR": "#fff", "QUOTED": 'two "words"\nand a line', "LITERAL": "$HOME \\n",
+        "KEY": "-----BEGIN\nMINE-----", "SPACED": "x", "URL": "postgres://u:p@db/x?a=b", "EMPTY": "", "OWN": "mine",
+    }  # fmt: skip
+    assert variables([str(file)], [])["PLAIN"] == "a b#c"
+
+
+@pytest.mark.parametrize("line", ['A="x" y', "A='x", "two words", "=x"])
+def test_a_line_that_is_no_variable_is_named(fofoca: Callable[..., Any], agent: Any, folder: Path, line: str) -> None:
+    (folder / "bad.env").write_text(f"A=1\n\n{line}\n")
+    answer = fofoca("submit", "--image", "x", "--env-file", str(folder / "bad.env"), "--", "true")
+    assert (answer.code, "bad.env: line 3 " in answer.err, agent.asked) == (2, True, [])
+
+
+def test_a_variable_that_is_not_set_here_is_left_out_with_a_word(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("NOWHERE", raising=False)
+    assert variables([], ["NOWHERE", "A=1"]) == {"A": "1"}
+    assert "NOWHERE" in capsys.readouterr().err
+
+
+def test_a_compose_files_service_is_deployed_as_it_says(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
+    agent.prepare("PUT", "/v1/services/web-shop", service())
+    answer = fofoca("service", "deploy", "web-shop", "-f", str(folder / "compose.yaml"))
+    assert answer.code == 0, answer.err
+    assert "/cache" in answer.err
+    body = agent.asked[0][2]
+    assert (body["image"], body["arguments"], body["replicas"]) == ("shop:1.5", ["--port", "80"], 3)
+    assert "argv" not in body
+    assert body["env"] == {"TAG": "1.5", "MODE": "production", "DEBUG": "on", "OWN": "mine"}
+    assert body["networking"]["publish"] == [
+        {"port": 22, "host_port": 8022},
+        {"port": 80, "host_port": 8080, "protocol": "udp"},
+        {"port": 81, "host_port": 8081, "protocol": "udp"},
+        {"port": 443, "host_port": 8443, "local": True},
+    ]
+    assert (body["cpu_milli"], body["memory_bytes"]) == (500, 128 << 20)
+    assert body["limit"] == {"cpu_milli": 500, "memory_bytes": 512 << 20}
+    assert body["life"]["health"] == {
+        "command": ["sh", "-c", "curl -f localhost || exit $?"], "interval_s": 90.0, "failures_max": 5,
+        "timeout_s": 30.0, "start_period_s": 0.0, "unhealthy": "report",
+    }  # fmt: skip
+    assert body["files"]["volumes"] == [{"name": "homes", "target": "/srv", "read_only": True}]
+    assert [each["target"] for each in body["files"]["tmpfs"]] == ["/b", "/a"]
+    assert [each["name"] for each in body["files"]["secrets"]] == ["key"]
+    files = {each["target"]: (b64decode(each["content"]), "executable" in each) for each in body["files"]["configs"]}
+    assert files == {
+        "/docker-entrypoint.d/init.sh": (b"#!/bin/sh", True),
+        "/etc/key": (b"secret", False),
+        "/motd": (b"tag 1.5", False),
+        "/etc/main.conf": (b"main", False),
+    }
+    assert (body["constraints"], body["script"]["directory"]) == (["disk=ssd"], "/srv")
+    assert body["security"] == {"capabilities_drop": ["all"]}
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (COMPOSE, "services.db.privileged: is not possible here"),
+        ("services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}", "in a circle"),
+        ("services: {web: {image: x, privileged: true}}", "services.web.privileged: is not possible here"),
+        ("services: {web: {image: x, volumes: ['./html:/srv']}}", "./html is a folder of this machine"),
+        ("services: {web: {image: x, configs: [a]}}\nconfigs: {a: {external: true}}", "configs: a: expected one with"),
+        ("services: {web: {image: x, ports: ['127.0.0.1:80:80']}}", "is for 127.0.0.1 alone"),
+        ("services: {web: {image: 'x:${NOWHERE:?say it}'}}", "services.web.image: there is no variable NOWHERE"),
+        ("services: {web: {image: 'x:${NOWHERE'}}", "services.web.image: 'x:${NOWHERE' is not valid"),
+        ("services: {web: {image: x, entrypoint: []}}", "services.web.entrypoint: an empty one needs a `command`"),
+        ("services: {web: {command: x}}", "services.web.image: is missing"),
+        ("services: {web: {image: x, volumes: ['./my.sock:/my.sock']}}", "./my.sock is a socket of this machine"),
+        ("services: {web: {image: x, deploy: [1]}}", "services.web.deploy: ['1'] is not valid"),
+        ("services: {web: {image: x, deploy: {placement: {constraints: 3}}}}", "services.web.deploy: "),
+        ("apiVersion: apps/v1\nkind: Deployment\n", "is for Kubernetes"),
+        ("apiVersion: batch/v1\nkind: CronJob\nspec: {schedule: '5 3 * * *'}", "fofoca submit --every '5 3 * * *' --"),
+        ("services:\n\tweb: {}\n", "compose.yaml: line 2: "),
+    ],
+)
+def test_what_a_compose_file_can_not_have_here_is_named(
+    fofoca: Callable[..., Any], agent: Any, folder: Path, text: str, said: str
+) -> None:
+    (folder / "compose.yaml").write_text(text)
+    answer = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"))
+    assert (answer.code, agent.asked) == (2, [])
+    assert said in answer.err
+
+
+def test_what_compose_builds_runs_the_image_of_that_name(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
+    (folder / "compose.yaml").write_text("name: shop\nservices: {web: {build: .}}")
+    agent.prepare("PUT", "/v1/services/web", service())
+    answer = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"))
+    assert agent.asked[0][2]["image"] == "shop-web"
+    assert "docker save shop-web | fofoca image import shop-web -" in answer.err
+
+
+def test_a_service_is_called_as_containers_can_ask_for_it(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
+    agent.prepare("PUT", "/v1/services/web-shop", service())
+    assert fofoca("service", "deploy", "web_shop", "-f", str(folder / "compose.yaml")).code == 0
+
+
+def test_all_services_of_a_compose_file_start_in_the_order_they_need(
+    fofoca: Callable[..., Any], agent: Any, folder: Path
+) -> None:
+    for name in ("web", "db"):
+        agent.prepare("PUT", f"/v1/services/{name}", service(name=name))
+    text = (
+        "services:\n  web: {image: shop, command: serve, depends_on: {db: {condition: service_healthy}}}\n"
+        "  db: {image: pg}\n"
+    )
+    (folder / "compose.yaml").write_text(text)
+    answer = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"), "--env", "V=1")
+    assert (answer.code, [line.partition(":")[0] for line in answer.out.splitlines()]) == (0, ["db", "web"])
+    assert [body for _, _, body in agent.asked] == [
+        {"image": "pg", **USUAL, "env": {"V": "1"}, "name": "db", "stop_grace_s": 10.0, **of_project(folder.name)},
+        {
+            "image": "shop",
+            **USUAL,
+            "arguments": ["serve"],
+            "env": {"V": "1"},
+            "name": "web",
+            "stop_grace_s": 10.0,
+            **of_project(folder.name),
+        },
+    ]
+
+
+def test_memory_that_is_only_limited_can_be_changed_as_one(
+    fofoca: Callable[..., Any], agent: Any, folder: Path
+) -> None:
+    agent.prepare("PUT", PATH, service())
+    (folder / "compose.yaml").write_text("services: {web: {image: x, mem_limit: 32m}}")
+    assert fofoca("service", "deploy", "-f", str(folder / "compose.yaml")).code == 0
+    assert agent.asked[0][2] == {
+        "image": "x",
+        **LITTLE_CPU,
+        "memory_bytes": 32 << 20,
+        "name": "web",
+        "stop_grace_s": 10.0,
+        **of_project(folder.name),
+    }
+
+
+def test_a_toml_file_has_its_values_as_they_are_written(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:
+    agent.prepare("PUT", PATH, service())
+    (folder / "web.toml").write_text('image = "x"\nhealth_http = "80/"\nenv = { DEBUG = true, N = 1.50 }\n')
+    assert fofoca("service", "deploy", "web", f"-f{folder / 'web.toml'}").code == 0
+    body = agent.asked[0][2]
+    assert (body["env"], body["life"]["health"]["http"]["port"]) == ({"DEBUG": "true", "N": "1.5"}, 80)
+
+
+@pytest.mark.parametrize(
+    ("words", "ours"),
+    [
+        (["ps"], "`fofoca jobs`"),
+        (["service", "update", "web"], "`fofoca service deploy`"),
+        (["run", "-v", "/a:/b", "--image", "x"], "--volume"),
+        (["run", "--rm", "x"], "how it is anyway"),
+    ],
+)
+def test_an_option_of_another_tool_is_answered_by_ours(fofoca: Callable[..., Any], words: list[str], ours: str) -> None:
+    answer = fofoca(*words)
+    assert (answer.code, ours in answer.err) == (2, True)
+
+
+def test_dockers_e_for_a_variable_is_not_taken_for_a_file_of_errors(fofoca: Callable[..., Any], agent: Any) -> None:
+    answer = fofoca("submit", "-e", "A=1", "--image", "x", "--", "true")
+    assert (answer.code, "--env A=1" in answer.err, agent.asked) == (2, True, [])
+
+
+def test_arguments_go_to_the_images_own_entrypoint(fofoca: Callable[..., Any], agent: Any) -> None:
+    agent.prepare("POST", "/v1/jobs", {"id": 1001, "home": "n1"})
+    assert fofoca("submit", "--image", "postgres", "--args", "--", "-c", "fsync=off").out == "1001\n"
+    assert agent.asked[0][2] == {"image": "postgres", "arguments": ["-c", "fsync=off"]}
+
+
+def test_a_service_is_entered_by_its_name(
+    fofoca: Callable[..., Any], agent: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from node.cli.arguments import find_task
+
+    instance = service()["instances"][0]
+    agent.prepare("GET", PATH, service(instances=[{**instance, "job": 2002, "ready": False}, instance]))
+    assert (find_task(agent, "web"), find_task(agent, "12001.3")) == ((1001, 0), (12001, 3))
+    agent.prepare("GET", PATH, service(instances=[]))
+    assert "fofoca service show web" in fofoca("exec", "web", "--", "true").err
+
+
+@pytest.mark.parametrize(
+    ("own", "variables", "words", "project"),
+    [
+        ("", {}, [], "2024_shopx"),
+        ("name: Q r", {}, [], "qr"),
+        ("name: '${STAGE:-test}-shop'", {"STAGE": "live"}, [], "live-shop"),
+        ("name: own", {"COMPOSE_PROJECT_NAME": "told"}, [], "told"),
+        ("name: own", {"COMPOSE_PROJECT_NAME": ""}, [], "own"),
+        ("name: own", {"COMPOSE_PROJECT_NAME": "told"}, ["--project", "said"], "said"),
+    ],
+)
+def test_a_project_is_called_as_compose_calls_it(
+    fofoca: Callable[..., Any], agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
+    own: str, variables: dict[str, str], words: list[str], project: str,
+) -> None:  # fmt: skip
+    """Each as `docker-compose config` of Compose 5 has it."""
+    monkeypatch.delenv("COMPOSE_PROJECT_NAME", raising=False)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    file = tmp_path / "2024_Shop.x" / "compose.yaml"
+    file.parent.mkdir()
+    file.write_text(f"{own}\nservices: {{web: {{image: 'shop:$COMPOSE_PROJECT_NAME'}}}}")
+    agent.prepare("PUT", PATH, service())
+    assert fofoca("service", "deploy", "-f", str(file), *words).code == 0
+    body = agent.asked[0][2]
+    assert (body["image"], body["placement"]) == (f"shop:{project}", of_project(project)["placement"])
+
+
+@pytest.mark.parametrize("name", ["Flag_x", "From.shell", "_ab"])
+def test_a_project_that_compose_refuses_is_refused(
+    fofoca: Callable[..., Any], agent: Any, folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    answer = fofoca("service", "deploy", "-f", str(folder / "compose.yaml"), "--project", name)
+    monkeypatch.setenv("COMPOSE_PROJECT_NAME", name)
+    again = fofoca("service", "deploy", "web_shop", "-f", str(folder / "compose.yaml"))
+    assert (answer.code, again.code, agent.asked) == (2, 2, [])
+    assert f"project: '{name}' is not valid" in answer.err
+    assert f"project: '{name}' is not valid" in again.err
+
+
+def test_files_of_variables_may_name_others_as_compose_has_it(
+    fofoca: Callable[..., Any], agent: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """What `docker-compose config` of Compose 5 makes of the same files."""
+    monkeypatch.setenv("SHELLED", "shell")
+    (folder / ".env").write_text("BASE=dot\nFROM_DOT=${BASE}-x\n")
+    (folder / "app.env").write_text(
+        "DB_USER=app\nSHELLED=file\nURL=postgres://${DB_USER}@db/app\nB=\"${DB_USER}-q\"\nC='${DB_USER}-s'\n"
+        "D=${NOPE}\n"
+        'E=${NOPE:-def}\nF=$$DB_USER\nG="\\$DB_USER"\nH=${BASE}\nI=${SHELLED}\nJ=a$1b$\nN=x#${DB_USER} # c\nZ=file\n'
+    )
+    (folder / "compose.yaml").write_text("services: {web: {image: x, environment: {Z: $FROM_DOT}, env_file: app.env}}")
+    agent.prepare("PUT", PATH, service())
+    assert fofoca("service", "deploy", "-f", str(folder / "compose.yaml")).code == 0
+    assert agent.asked[0][2]["env"] == {
+        "DB_USER": "app", "SHELLED": "file", "URL": "postgres://app@db/app", "B": "app-q", "C": "${DB_USER}-s",
+        "D": "", "E": "def", "F": "$DB_USER", "G": "$DB_USER", "H": "dot", "I": "shell", "J": "a$1b$", "N": "x#app",
+        "Z": "dot-x",
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize(("asked", "names"), [("", ["db"]), ("debug", ["db", "shell"]), ("*", ["db", "shell", "test"])])
+def test_services_of_profiles_are_started_where_somebody_asks_for_them(
+    fofoca: Callable[..., Any], agent: Any, folder: Path, monkeypatch: pytest.MonkeyPatch, asked: str, names: list[str]
+) -> None:
+    monkeypatch.setenv("COMPOSE_PROFILES", asked)
+    (folder / "compose.yaml").write_text(
+        "services: {db: {image: x}, shell: {image: x, profiles: [debug, it]}, test: {image: x, profiles: [ci]}}"
+    )
+    for name in ("db", "shell", "test"):
+        agent.prepare("PUT", f"/v1/services/{name}", service(name=name))
+    answer = fofoca("service", "deploy", "-f", str(folder / "compose.yaml"))
+    assert answer.code == 0
+    assert sorted(each[1].rpartition("/")[2] for each in agent.asked) == names
+    assert ("COMPOSE_PROFILES" in answer.err) == (len(names) < 3)
+
+
+AS_COMPOSE = """
+services:
+  web:
+    image: busybox
+    container_name: My_Web
+    environment: [FROM_ENV, NOT_SET, "X=${A:-${B:-deep}}", "Y=${UNSET}", "Z=${A-dash}${A:+plus}${B-${C-}}", "P=$$HOME"]
+    entrypoint: []
+    command: ["sh"]
+    read_only: True
+    init: yes
+    ulimits: {nofile: -1, memlock: {soft: -1, hard: -1}}
+    extra_hosts: ["a:1.2.3.4", "b=10.0.0.1", "host.docker.internal:host-gateway", "six:[::1]"]
+    healthcheck: {test: ["CMD", "true"]}
+    develop: {watch: [{path: ., action: rebuild}]}
+    links: ["db:database", db]
+    user: 1000:1000
+    networks: {default: {aliases: [www, site]}}
+  db: {image: busybox}
+"""
+
+
+def test_a_compose_file_means_what_it_does_to_compose(
+    fofoca: Callable[..., Any], agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """What `docker-compose config` of Compose 5 says of the same file: unlimited is -1 there."""
+    for name in ("A", "B", "C", "UNSET", "NOT_SET", "FROM_ENV"):
+        monkeypatch.delenv(name, raising=False)
+    (tmp_path / ".env").write_text("FROM_ENV=hello\nA=\n")
+    (tmp_path / "compose.yaml").write_text(AS_COMPOSE)
+    for name in ("web", "db"):
+        agent.prepare("PUT", f"/v1/services/{name}", service(name=name))
+    answer = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
+    assert answer.code == 0, answer.err
+    assert answer.err.count("the variable UNSET is not set") == 1
+    db, web = (body for _, _, body in agent.asked)
+    assert web["env"] == {"FROM_ENV": "hello", "X": "deep", "Y": "", "Z": "", "P": "$HOME"}
+    assert (web["argv"], web["security"], web["files"]) == (["sh"], {"user": "1000:1000"}, {"read_only_root": True})
+    assert {each["name"]: (each["soft"], each["hard"]) for each in web["limits"]["rlimits"]} == {
+        "nofile": (UNLIMITED, UNLIMITED), "memlock": (UNLIMITED, UNLIMITED),
+    }  # fmt: skip
+    assert web["networking"]["hosts"] == [
+        "a=1.2.3.4", "b=10.0.0.1", "host.docker.internal=host-gateway", "six=::1",
+    ]  # fmt: skip
+    assert web["life"] == {
+        "init": True,
+        "health": {
+            "command": ["true"], "interval_s": 30.0, "timeout_s": 30.0, "start_period_s": 0.0, "unhealthy": "report",
+        },
+    }  # fmt: skip
+    assert "alias=my-web/site/www" in web["placement"]["labels"]
+    assert "alias=database" in db["placement"]["labels"]
+
+
+EXTENDING = """
+services:
+  a:
+    extends: {service: b}
+    environment: {X: mine}
+    command: run
+    ports: ["80:80"]
+  b:
+    extends: c
+    image: busybox
+    environment: [X=1, Y=2]
+    command: other
+    ports: ["81:81"]
+  c: {image: c, user: "1", hostname: my_web.example.com, pids_limit: -1, cpu_shares: 512, dns: 8.8.8.8}
+"""
+
+
+def test_a_service_has_what_it_extends_as_compose_puts_it_together(
+    fofoca: Callable[..., Any], agent: Any, tmp_path: Path
+) -> None:
+    """What `docker-compose config` of Compose 5 says of the same file."""
+    (tmp_path / "compose.yaml").write_text(EXTENDING)
+    agent.prepare("PUT", "/v1/services/a", service(name="a"))
+    answer = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
+    assert "by the clock" not in answer.err
+    assert (answer.code, "left out of a: the domain of hostname, dns" in answer.err) == (0, True), answer.err
+    body = agent.asked[0][2]
+    assert (body["image"], body["arguments"], body["env"]) == ("busybox", ["run"], {"X": "mine", "Y": "2"})
+    assert body["security"] == {"user": "1"}
+    assert [each["host_port"] for each in body["networking"]["publish"]] == [81, 80]
+    assert (body["networking"]["hostname"], body["limits"]) == ("my-web", {"cpu_weight": 50})
+    (tmp_path / "compose.yaml").write_text("services: {a: {extends: b}, b: {extends: a}}")
+    assert "in a circle" in fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml")).err
+
+
+def test_labels_that_say_when_a_service_runs_are_told_what_does_that_here(
+    fofoca: Callable[..., Any], agent: Any, tmp_path: Path
+) -> None:
+    (tmp_path / "compose.yaml").write_text(
+        "services: {a: {image: x, labels: {ofelia.job-exec.dump.schedule: '@daily'}}}\n"
+    )
+    agent.prepare("PUT", "/v1/services/a", service(name="a"))
+    answer = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
+    assert "left out of a: labels; `fofoca submit --every` runs jobs by the clock" in answer.err

@@ -1,0 +1,67 @@
+"""Compose files mean here what they mean to Docker Compose, which was asked about each
+(tests/end_to_end/docker/reference)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.end_to_end.docker.compose_files import FILES, REFUSED, UNDERSTOOD, of_request, write_part
+from tests.node.cli.test_service_commands import service
+from tests.references import kept, read_parts, rows_of
+
+DOCS = Path(__file__).parents[3] / "docs" / "services.md"
+DIFFERS = {
+    "values that are no texts": "numbers in `environment`",
+    "a volume that is not declared": "a volume that the file does not declare",
+    "a port of the machine alone": "a port of `127.0.0.1`",
+    "the network of another service": "`network_mode: service:NAME`",
+    "more rights": "`privileged`, `devices`, `gpus: all`",
+    "a device": "`privileged`, `devices`, `gpus: all`",
+    "gpus": "`privileged`, `devices`, `gpus: all`",
+    "hooks": "`post_start`, `pre_stop`",
+}
+"""Files that mean something else here, and the row of the manual that says why."""
+PARTS, ANSWERS = read_parts(FILES), kept(UNDERSTOOD)
+
+
+@pytest.mark.parametrize("title", PARTS)
+def test_a_compose_file_means_the_same(
+    fofoca: Callable[..., Any], agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, title: str
+) -> None:
+    monkeypatch.delenv("COMPOSE_PROFILES", raising=False)
+    write_part(PARTS[title][1], tmp_path)
+    for name in ("a", "base", "db", "debug", "off", "other", "web", "worker"):
+        agent.prepare("PUT", f"/v1/services/{name}", {**service(), "name": name})
+    agent.prepare("GET", "/v1/version", {"user": "ana"})
+    agent.prepare("GET", "/v1/volumes", [])
+    agent.prepare("GET", "/v1/nodes", [{"labels": {"volumes": "data,shared"}}])
+    monkeypatch.chdir(tmp_path)
+    answer = fofoca("service", "deploy", "--file", str(tmp_path / "compose.yaml"), *PARTS[title][0].split())
+    posted = {body["name"]: of_request(body) for method, _, body in agent.asked if method == "PUT"}
+    said = ANSWERS[title]
+    before = {name: each.get("after", ()) for name, each in said.items()} if said != REFUSED else {}
+    said = {name: {key: each[key] for key in each if key != "after"} for name, each in said.items()} if before else said
+    if title == "a volume with a name of its own":  # the recorded answer has the volume's key, not its name
+        said["web"]["volumes"] = ["shared:/data"]
+    is_same = (REFUSED if answer.code else posted) == said
+    assert is_same == (title not in DIFFERS), (answer.err, posted, said)
+    started = [*posted] if is_same else []
+    assert [name for name in started if any(one not in started[: started.index(name)] for one in before[name])] == []
+
+
+def test_systemds_stop_signal_says_that_a_service_is_systemd(
+    fofoca: Callable[..., Any], agent: Any, tmp_path: Path
+) -> None:
+    write_part("services: {web: {image: x, stop_signal: SIGRTMIN+3}}", tmp_path)
+    agent.prepare("PUT", "/v1/services/web", {**service(), "name": "web"})
+    assert fofoca("service", "deploy", "--file", str(tmp_path / "compose.yaml")).code == 0
+    (body,) = (body for method, _, body in agent.asked if method == "PUT")
+    assert body["life"] == {"systemd": True}
+
+
+def test_the_manual_tells_of_every_difference() -> None:
+    assert set(DIFFERS.values()) <= rows_of(DOCS)

@@ -1,0 +1,102 @@
+"""`fofoca cp` into a task: what can't be read here does not pass for copied."""
+
+from __future__ import annotations
+
+import tarfile
+import threading
+from collections.abc import Callable, Iterator
+from io import BytesIO
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from node.base.errors import AgentUnreachable
+from node.cli.commands import cp
+from node.cli.exit_codes import CommandError
+from node.containers.runtime import copy_files
+
+
+class Session:
+    """Takes what is sent as a task would; `whole`: its end was told."""
+
+    def __init__(self) -> None:
+        self.got = b""
+        self.whole = False
+        self._over = threading.Event()
+
+    def feed(self, read: Callable[[int], bytes]) -> None:
+        def run() -> None:
+            try:
+                while piece := read(1000):
+                    self.got += piece
+                self.whole = True
+            except OSError:
+                pass
+            self._over.set()
+
+        threading.Thread(target=run, daemon=True).start()
+
+    def close(self) -> None:
+        self._over.set()
+
+    def output(self) -> Iterator[tuple[bytes, bytes, int | None]]:
+        assert self._over.wait(10)
+        if not self.whole:
+            raise AgentUnreachable("here", "the session is closed")
+        yield b"", b"", 0
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    (tmp_path / "source").mkdir()
+    for name in "abc":
+        (tmp_path / "source" / name).write_text(name * 100)
+    return tmp_path / "source"
+
+
+def test_a_folder_arrives_whole(source: Path) -> None:
+    session = Session()
+    cp.put(session, str(source))  # type: ignore[arg-type]
+    with tarfile.open(fileobj=BytesIO(session.got)) as tar:
+        assert sorted(tar.getnames()) == ["source", "source/a", "source/b", "source/c"]
+
+
+def test_a_file_that_can_not_be_read_is_named_and_the_rest_is_not_all(
+    source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unreadable(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+        if entry.name.endswith("/b"):
+            raise PermissionError(13, "Permission denied", "source/b")
+        return entry
+
+    monkeypatch.setattr(cp, "_anonymous", unreadable)
+    session = Session()
+    with pytest.raises(CommandError, match="Permission denied: 'source/b'; not all of it is copied"):
+        cp.put(session, str(source))  # type: ignore[arg-type]
+    assert not session.whole
+
+
+def put(target: Path, monkeypatch: pytest.MonkeyPatch, entry: tarfile.TarInfo) -> None:
+    """Unpack as it is done inside a task."""
+    stream = BytesIO()
+    with tarfile.open(fileobj=stream, mode="w") as tar:
+        tar.addfile(entry)
+    monkeypatch.setattr(copy_files.sys, "stdin", SimpleNamespace(buffer=BytesIO(stream.getvalue())))
+    copy_files.put(str(target))
+
+
+@pytest.mark.usefixtures("filters")
+def test_a_stream_leaves_no_set_id_bit_and_nothing_beside_its_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target = tmp_path / "target"
+    target.mkdir()
+    tool = tarfile.TarInfo("tool")
+    tool.mode = 0o6777
+    put(target, monkeypatch, tool)
+    assert (target / "tool").stat().st_mode & 0o7777 == 0o755
+    with pytest.raises(tarfile.TarError, match="outside the destination"):
+        put(target, monkeypatch, tarfile.TarInfo("../out"))
+    put(target, monkeypatch, tarfile.TarInfo("/absolute"))
+    assert sorted(path.name for path in tmp_path.rglob("*")) == ["absolute", "target", "tool"]

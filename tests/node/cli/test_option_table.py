@@ -1,0 +1,72 @@
+"""The table of what can be said of a job names every field there is, and nothing else."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import reduce
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from node.api.schema.job_schema import JobBody
+from node.cli.commands.submit import submit
+from node.cli.job_body import ENVIRONMENT
+from node.cli.options.forms import READERS
+from scheduler.model.options import API_ONLY, OPTIONS, TOGETHER, option_of
+from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.health import Health, HttpCheck, ImageHealth
+from scheduler.model.spec.life import Life
+from scheduler.model.spec.script import Script
+
+WHOLE = JobBody(gang=Gang(), script=Script(), life=Life(health=Health(http=HttpCheck(80)), image_health=ImageHealth()))
+
+
+def fields(value: msgspec.Struct, above: str = "") -> Iterator[str]:
+    for name in value.__struct_fields__:
+        yield above + name
+        inner = getattr(value, name)
+        if isinstance(inner, msgspec.Struct):
+            yield from fields(inner, f"{above}{name}.")
+
+
+def test_each_field_of_a_job_has_its_row_and_each_row_a_field() -> None:
+    told = {option.field for option in OPTIONS}
+    within_one_option = {"life.health.http.port", "life.health.http.path"}
+    as_of_health = {f"life.image_health.{name}" for name in Health.__struct_fields__}
+    assert set(fields(WHOLE)) - within_one_option - as_of_health == told
+
+
+def test_each_form_can_be_read() -> None:
+    apart = {API_ONLY.form, TOGETHER.form, ENVIRONMENT}
+    assert {option.value.form for option in OPTIONS} - apart == set(READERS)
+
+
+def test_a_field_at_its_default_asks_nothing_of_nodes() -> None:
+    for option in OPTIONS:
+        if option.needs:
+            usual = reduce(getattr, option.field.split("."), JobBody())
+            assert not usual or option.field == "limits.cpu_period_us"
+
+
+@pytest.mark.parametrize(
+    ("field", "option"),
+    [
+        ("limits.swap_bytes", "swap"),
+        ("files.volumes.name", "volume"),
+        ("life.warn_s", "signal"),
+        ("life.health.http.port", "health-http"),
+        ("limits", ""),
+        ("nothing.like_it", ""),
+    ],
+)
+def test_an_error_names_the_option_that_sets_the_field(field: str, option: str) -> None:
+    assert option_of(field) == option
+
+
+@pytest.mark.parametrize(
+    ("typed", "own"), [("--mem=4G", "--memory"), ("--cpus=2", "--limit-cpu"), ("--gres=gpu", "--extra")]
+)
+def test_the_word_of_another_program_leads_to_the_option(typed: str, own: str) -> None:
+    run = CliRunner().invoke(submit, [typed, "--", "true"])
+    assert (run.exit_code, f"here it is {own}." in run.output) == (2, True), run.output

@@ -1,0 +1,57 @@
+"""`fofoca token list`, `create` and `revoke`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from node.base.errors import ApiProblem
+from node.base.security.keys import create_key
+from node.base.security.tokens import id_of
+
+TOKEN = {"id": "3fa9c1", "name": "ana", "role": "user", "issued_unix_s": 1_700_000_000, "expires_unix_s": 1_731_536_000}
+
+
+def test_tokens_are_listed_with_their_days_and_revoked_by_their_ids(fofoca: Callable[..., Any], agent: Any) -> None:
+    agent.prepare("GET", "/v1/tokens", [TOKEN])
+    agent.prepare("DELETE", "/v1/tokens/3fa9c1", TOKEN)
+    head, row = fofoca("token", "list").out.splitlines()
+    assert head.split() == ["ID", "USER", "ROLE", "ISSUED", "EXPIRES"]
+    assert row.split() == ["3fa9c1", "ana", "user", "2023-11-14", "2024-11-13"]
+    assert fofoca("token", "revoke", "3fa9c1").code == 0
+    assert agent.asked[-1][:2] == ("DELETE", "/v1/tokens/3fa9c1")
+
+
+def test_who_made_a_token_is_told_how_to_end_it(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
+    create_key(tmp_path / "key")
+    made = fofoca("token", "create", "ana", "--role", "admin", "--key", str(tmp_path / "key"))
+    token, id_ = made.out.strip(), id_of(made.out.strip())
+    assert made.out == f"{token}\n"
+    assert made.err == f"fofoca: `fofoca token revoke {id_}` ends it\n"
+    agent.prepare("DELETE", f"/v1/tokens/{id_}", {**TOKEN, "name": ""})
+    told = fofoca("token", "revoke", id_)
+    assert (told.code, "no node has seen this token" in told.err) == (0, True)
+
+
+def test_a_token_is_revoked_by_itself_and_never_told_again(
+    fofoca: Callable[..., Any], agent: Any, tmp_path: Path
+) -> None:
+    create_key(tmp_path / "key")
+    token = fofoca("token", "create", "ana", "--key", str(tmp_path / "key")).out.strip()
+    path = f"/v1/tokens/{id_of(token)}"
+    agent.prepare("DELETE", path, ApiProblem(401, {"detail": "the token has expired"}), TOKEN)
+    assert fofoca("token", "revoke", token).code == 0
+    assert [asked[:2] for asked in agent.asked[-2:]] == [("DELETE", path)] * 2
+    for words in (("token", "revoke", token[:30]), ("job", token), ("token", token), (token,), ("wait", f"x{token}")):
+        told = fofoca(*words)
+        assert told.code == 2
+        assert not any(part in told.out + told.err for part in (token[:12], token[5:15], token[-10:])), told.err
+
+
+def test_revoke_lists_workloads_that_keep_running(fofoca: Callable[..., Any], agent: Any) -> None:
+    workloads = {"schedules": ["tick"], "services": ["web"], "sites": [], "jobs": [1001], "more_jobs": True}
+    agent.prepare("DELETE", "/v1/tokens/3fa9c1", {**TOKEN, "workloads": workloads})
+    printed = fofoca("token", "revoke", "3fa9c1").err
+    assert "  schedules: tick\n  services: web\n  jobs: 1001 and more\n" in printed
+    assert "`fofoca user suspend ana`" in printed

@@ -1,0 +1,69 @@
+"""Images laid over each other, as their container sees them: users, groups, and where a path leads."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from node.containers.images.errors import ImageError
+from node.containers.images.stack import User, find_user, merged, real_path
+
+PASSWD = """root:x:0:0:root:/root:/bin/sh
+web:x:33:34:Web,,,:/srv/web:/bin/false
+odd:x:70000:1::/:
+"""
+GROUP = """root:x:0:
+www:x:34:web
+video:x:44:ana,web
+render:x:109:web
+far:x:70000:web
+webs:x:45:webmaster
+adm:x:4:root,web2
+broken
+"""
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/passwd").write_text(PASSWD)
+    (tmp_path / "etc/group").write_text(GROUP)
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("wanted", "expected"),
+    [
+        ("web", User(33, 34, "/srv/web", (44, 109))),
+        ("33", User(33, 34, "/srv/web", (44, 109))),
+        ("web:video", User(33, 44, "/srv/web")),
+        ("web:7", User(33, 7, "/srv/web")),
+        ("1000", User(1000, 0, "/")),
+        ("root", User(0, 0, "/root", (4,))),
+    ],
+)
+def test_without_a_group_the_user_is_in_all_of_theirs(root: Path, wanted: str, expected: User) -> None:
+    assert find_user((root,), wanted) == expected
+
+
+@pytest.mark.parametrize("wanted", ["nobody", "web:nobody", "odd", "70000", "web:70000"])
+def test_a_user_whom_no_container_can_have_is_named(root: Path, wanted: str) -> None:
+    with pytest.raises(ImageError, match=wanted.partition(":")[2] or wanted):
+        find_user((root,), wanted)
+
+
+def test_links_are_followed_through_all_images_and_never_out(tmp_path: Path) -> None:
+    upper, lower = tmp_path / "upper", tmp_path / "lower"
+    for folder in (upper / "run/app", lower / "run/app", lower / "srv", lower / "opt"):
+        folder.mkdir(parents=True)
+    (lower / "var").symlink_to("../../../srv")
+    (lower / "srv/run").symlink_to("/run")
+    (lower / "circle").symlink_to("circle")
+    (upper / "opt").write_text("hides what is below")
+    roots = (upper, lower)
+    paths = [real_path(roots, path) for path in ("/var/run/app/new", "/var/../x", "/", "/circle/x")]
+    assert paths == ["run/app/new", "x", "", None]
+    assert merged(roots, "/run/app") == [upper / "run/app", lower / "run/app"]
+    assert merged(roots, "/srv") == [lower / "srv"]
+    assert merged(roots, "/opt") == merged(roots, "/absent") == []

@@ -1,0 +1,354 @@
+"""One image as every tool packs it: the same image. And root file systems as tools and people write them."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+import os
+import shutil
+import subprocess
+import tarfile
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.containers.images import upload
+from node.containers.images.store import Image, ImageStore
+from tests.node.containers.images.packing import (
+    PLATFORM,
+    Layout,
+    configuration,
+    digest,
+    docker_archive,
+    entry,
+    files_in,
+    tar,
+)
+
+DIR, LINK, HARD, FIFO = tarfile.DIRTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE, tarfile.FIFOTYPE
+INDEX = "application/vnd.oci.image.index.v1+json"
+BASE = tar(entry("bin", kind=LINK, linkname="usr/bin"), entry("usr/bin/sh", b"sh"), entry("etc/old", b"old"))
+APP = tar(entry("/ko-app/web", b"web"), entry("bin/tool", b"tool"), entry("etc/.wh.old"))
+LAYERS = [BASE, APP]
+RUN = {"Entrypoint": ["/ko-app/web"], "Env": ["spring.profiles.active=prod"], "User": "1000"}
+CONFIG = configuration(LAYERS, **RUN)
+
+
+async def imported(tmp_path: Path, archive: bytes) -> tuple[ImageStore, Image]:
+    async def stream() -> AsyncIterator[bytes]:
+        for start in range(0, len(archive), 50_000):
+            yield archive[start : start + 50_000]
+
+    store = await ImageStore.open(tmp_path / "images")
+    return store, await store.import_tar("app", stream())
+
+
+def as_docker(config: str, names: list[str], layers: list[bytes], text: bytes = CONFIG) -> bytes:
+    manifest = [{"Config": config, "RepoTags": None, "Layers": names}]
+    files = dict(zip(names, layers, strict=True)) | {config: text, "manifest.json": json.dumps(manifest).encode()}
+    return tar(*(entry(*each) for each in files.items()))
+
+
+def jib() -> bytes:
+    packed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
+    return as_docker("config.json", [f"{digest(each)[7:]}.tar.gz" for each in packed], packed)
+
+
+def rules_oci() -> bytes:
+    packed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
+    names = [f"blobs/sha256/{digest(each)[7:]}.tar.gz" for each in packed]
+    return as_docker(f"blobs/sha256/{digest(CONFIG)[7:]}", names, packed)
+
+
+def kaniko() -> bytes:
+    packed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
+    return as_docker(digest(CONFIG), [f"{digest(each)[7:]}.tar.gz" for each in packed], packed)
+
+
+def names_without_a_meaning() -> bytes:
+    return as_docker("about", ["base", "sub/app.tar"], LAYERS)
+
+
+def docker_25() -> bytes:
+    """Both descriptions over the same blobs."""
+    layout = Layout(LAYERS, **RUN)
+    names = [f"blobs/sha256/{each['digest'][7:]}" for each in layout.manifest["layers"]]
+    config = f"blobs/sha256/{layout.manifest['config']['digest'][7:]}"
+    layout.files["manifest.json"] = json.dumps([{"Config": config, "RepoTags": ["a:1"], "Layers": names}]).encode()
+    layout.files["repositories"] = b"{}"
+    return layout.pack()
+
+
+def two_tags_of_one() -> bytes:
+    layout = Layout(LAYERS, **RUN)
+    only = layout.index["manifests"][0]
+    layout.index["manifests"] = [
+        {**only, "annotations": {"org.opencontainers.image.ref.name": tag}} for tag in ("app:1", "app:2")
+    ]
+    return layout.pack()
+
+
+def buildx(**others: Any) -> bytes:
+    """An index in the index: for another platform, whose parts are not here, with a signed list of what was built."""
+    layout = Layout(LAYERS, **RUN)
+    only = layout.index["manifests"][0]
+    gone = {"digest": "sha256:" + "0" * 64, "size": 3, "mediaType": ""}
+    inner = [
+        {**gone, "platform": {"os": "linux", "architecture": "s390x"}},
+        {**gone, "platform": {"os": "unknown", "architecture": "unknown"}},
+        {**only, "platform": PLATFORM},
+        {**gone, "platform": {**PLATFORM, "variant": "v4"}},
+        {**gone, "platform": PLATFORM},
+    ]
+    index = layout.add(json.dumps({"manifests": inner}).encode())
+    layout.index["manifests"] = [{**index, "mediaType": INDEX}]
+    return layout.pack()
+
+
+def with_a_signature() -> bytes:
+    layout = Layout(LAYERS, **RUN)
+    kind = "application/vnd.in-toto+json"
+    signature = {"config": {**layout.add(b"{}"), "mediaType": kind}, "layers": []}
+    layout.index["manifests"].append(layout.add(json.dumps(signature).encode()))
+    return layout.pack()
+
+
+def in_a_folder() -> bytes:
+    """`tar c app-image`, of a layout in that folder."""
+    return tar(*(entry(f"app-image/{name}", content) for name, content in files_in(docker_25()).items()))
+
+
+def skopeo_dir() -> bytes:
+    layout = Layout(LAYERS, **RUN)
+    blobs = {name.rpartition("/")[2]: content for name, content in layout.files.items() if "/" in name}
+    manifest = blobs.pop(layout.index["manifests"][0]["digest"][7:])
+    files = {"version": b"Directory Transport Version: 1.1\n", "manifest.json": manifest, **blobs}
+    return tar(*(entry(f"./{name}", content) for name, content in files.items()))
+
+
+def skopeo_dir_of_all_platforms() -> bytes:
+    layout = Layout(LAYERS, **RUN)
+    only = {**layout.index["manifests"][0], "platform": PLATFORM}
+    blobs = {name.rpartition("/")[2]: content for name, content in layout.files.items() if "/" in name}
+    blobs[f"{only['digest'][7:]}.manifest.json"] = blobs.pop(only["digest"][7:])
+    return tar(
+        *(entry(*each) for each in {"manifest.json": json.dumps({"manifests": [only]}).encode(), **blobs}.items())
+    )
+
+
+def old_podman() -> bytes:
+    """Layers under two names, one of them a link."""
+    names = [f"{digest(layer)[7:]}.tar" for layer in LAYERS]
+    aliases = [f"{number:064x}/layer.tar" for number in range(2)]
+    manifest = json.dumps([{"Config": "c.json", "RepoTags": [], "Layers": aliases}]).encode()
+    links = [entry(alias, kind=LINK, linkname=f"../{name}") for alias, name in zip(aliases, names, strict=True)]
+    files = [entry(name, layer) for name, layer in zip(names, LAYERS, strict=True)]
+    return tar(*files, *links, entry("c.json", CONFIG), entry("manifest.json", manifest))
+
+
+def zstd_layers() -> bytes:
+    program = shutil.which("zstd")
+    if program is None:
+        pytest.skip("no zstd on this host")
+    packed = [subprocess.run([program, "-c"], input=each, capture_output=True, check=True).stdout for each in LAYERS]
+    return Layout(LAYERS, packed, **RUN).pack()
+
+
+def made_by_pzstd() -> bytes:
+    """Each frame is announced by one that is to be passed over."""
+    layers = [subprocess.run(["zstd", "-q"], input=each, capture_output=True, check=True).stdout for each in LAYERS]
+    return Layout(
+        LAYERS, [b"\x50\x2a\x4d\x18\x04\0\0\0" + len(each).to_bytes(4, "little") + each for each in layers], **RUN
+    ).pack()
+
+
+def index_without_types() -> bytes:
+    """An index in an index, and neither says what it is."""
+    layout = Layout(LAYERS, **RUN)
+    layout.index = {"manifests": [layout.add(json.dumps(layout.index).encode())]}
+    return layout.pack()
+
+
+def kernels_name_of_the_machine() -> bytes:
+    text = CONFIG.replace(PLATFORM["architecture"].encode(), os.uname().machine.encode())
+    return as_docker("config.json", ["1.tar", "2.tar"], LAYERS, text)
+
+
+FORMS: list[Callable[[], bytes]] = [
+    jib, rules_oci, kaniko, names_without_a_meaning, docker_25, two_tags_of_one, buildx, with_a_signature, in_a_folder,
+    skopeo_dir, skopeo_dir_of_all_platforms, old_podman, zstd_layers, made_by_pzstd, index_without_types,
+    kernels_name_of_the_machine,
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("form", FORMS, ids=lambda form: form.__name__)
+async def test_an_image_is_the_same_whoever_packed_it(tmp_path: Path, form: Callable[[], bytes]) -> None:
+    _, plain = await imported(tmp_path, docker_archive(LAYERS, **RUN))
+    store, image = await imported(tmp_path, form())
+    assert image.digest == plain.digest
+    root = store.rootfs(image.digest)
+    assert (root / "ko-app/web").read_text() == "web"
+    assert (root / "usr/bin/tool").read_text() == "tool"  # the lower layer's link stays
+    assert not (root / "etc/old").exists()
+
+
+async def test_layers_without_files_or_without_an_end_are_layers(tmp_path: Path) -> None:
+    layers = [b"", tar(), BASE, BASE.rstrip(b"\0") + bytes(-len(BASE.rstrip(b"\0")) % 512)]
+    _, image = await imported(tmp_path, docker_archive(layers))
+    assert image.digest == (await imported(tmp_path, docker_archive([BASE])))[1].digest
+
+
+@pytest.mark.parametrize(
+    ("said", "expected"),
+    [
+        ({"User": "1000:"}, {"user": "1000"}),
+        ({"User": ":100"}, {"user": "0:100"}),
+        ({"WorkingDir": "/srv//app/../web/"}, {"workdir": "/srv/web"}),
+        ({"Cmd": "serve"}, {"cmd": ("serve",)}),
+        ({"Entrypoint": None, "Cmd": None, "Env": None, "Labels": None}, {}),
+        ({"Env": ["", "A=1=2", "B"]}, {"env": (("A", "1=2"), ("B", ""))}),
+    ],
+)
+async def test_how_to_run_it_is_read_as_docker_reads_it(
+    tmp_path: Path, said: dict[str, Any], expected: dict[str, Any]
+) -> None:
+    _, image = await imported(tmp_path, docker_archive([BASE], **said))
+    assert {name: getattr(image.config, name) for name in expected} == expected
+
+
+async def test_a_files_place_may_be_a_link_to_a_directory_that_is_not_there_yet(tmp_path: Path) -> None:
+    links = [entry("var/run", kind=LINK, linkname="/run"), entry("a", kind=LINK, linkname="../../../b/c")]
+    store, image = await imported(tmp_path, tar(*links, entry("var/run/ko/x", b"x"), entry("a/y", b"y")))
+    root = store.rootfs(image.digest)
+    assert [(root / name).read_text() for name in ("run/ko/x", "b/c/y")] == ["x", "y"]
+
+
+async def test_pipes_are_taken_and_devices_left_out_with_a_word(tmp_path: Path) -> None:
+    archive = tar(
+        entry("usr/fifo", kind=FIFO, mode=0o620, uid=7),
+        entry("dev/null", kind=tarfile.CHRTYPE, devmajor=1, devminor=3),
+        entry("dev/fuse", kind=tarfile.CHRTYPE, devmajor=10, devminor=229),
+        entry("srv/x", b"x", uid=1_000_620_000, gid=5),
+    )
+    store, image = await imported(tmp_path, archive)
+    root = store.rootfs(image.digest)
+    assert (root / "usr/fifo").is_fifo()
+    assert not (root / "dev/fuse").exists()
+    assert [line.partition(":")[2] for line in image.notes] == [" 'dev/fuse'", " 'srv/x'"]
+    if os.geteuid() == 0:
+        assert ((root / "srv/x").stat().st_uid, (root / "srv/x").stat().st_gid) == (65_534, 5)
+    exported = b"".join([chunk async for chunk in store.export(image.digest)])
+    with tarfile.open(fileobj=__import__("io").BytesIO(exported)) as opened:
+        assert (opened.getmember("srv/x").uid, opened.getmember("usr/fifo").mode) == (1_000_620_000, 0o620)
+    assert (await imported(tmp_path / "again", exported))[1].digest == image.digest
+
+
+async def test_links_to_devices_go_with_them(tmp_path: Path) -> None:
+    archive = tar(
+        entry("dev/null", kind=tarfile.CHRTYPE, devmajor=1, devminor=3),
+        entry("srv/jail/null", kind=HARD, linkname="dev/null"),
+        entry("srv/x", b"x"),
+    )
+    store, image = await imported(tmp_path, archive)
+    assert os.listdir(store.rootfs(image.digest) / "srv") == ["x"]
+    assert "'srv/jail/null'" in image.notes[0]
+
+
+def rootfs(folder: str) -> list[Any]:
+    files = [entry(f"{folder}{name}/x", b"x") for name in ("bin", "etc", "usr")]
+    return [*files, entry(f"{folder}bin/y", kind=HARD, linkname=f"{folder}bin/x")]
+
+
+async def test_a_container_of_lxc_and_an_image_of_incus_are_what_is_in_their_rootfs(tmp_path: Path) -> None:
+    _, plain = await imported(tmp_path, tar(*rootfs("")))
+    for folder in ("rootfs/", "./rootfs/"):
+        _, image = await imported(tmp_path, tar(entry("metadata.yaml", b"x"), *rootfs(folder)))
+        assert image.digest == plain.digest
+        assert [note.rpartition(": ")[2] for note in image.notes] == ["'rootfs'"]
+
+
+async def test_who_packs_a_roots_folder_instead_of_what_is_in_it_is_told(tmp_path: Path) -> None:
+    store, image = await imported(tmp_path, tar(*rootfs("conda/")))
+    assert (store.rootfs(image.digest) / "conda/bin/x").read_text() == "x", "it may well belong there"
+    assert [note.rpartition(": ")[2] for note in image.notes] == ["'conda'"]
+    assert (await imported(tmp_path, tar(entry("ko-app/web", b"x"))))[1].notes == ()
+
+
+async def test_backups_of_gnu_tar_are_archives(tmp_path: Path) -> None:
+    (tmp_path / "root/etc").mkdir(parents=True)
+    (tmp_path / "root/etc/x").write_text("x")
+    (tmp_path / "root/bin").mkdir()
+    command = [
+        "tar",
+        "-C",
+        tmp_path / "root",
+        "--format=gnu",
+        "--label=mine",
+        f"--listed-incremental={tmp_path}/list",
+        "-c",
+        ".",
+    ]
+    store, image = await imported(tmp_path, subprocess.run(command, capture_output=True, check=True).stdout)
+    assert (store.rootfs(image.digest) / "etc/x").read_text() == "x"
+    assert not (store.rootfs(image.digest) / "mine").exists()
+
+
+async def test_what_was_appended_to_an_archive_counts(tmp_path: Path) -> None:
+    archive = tar(entry("opt/a", b"old"), entry("opt/b", b"b"), entry("opt/a", b"new"), entry("opt/b", kind=DIR))
+    store, image = await imported(tmp_path, archive)
+    assert (store.rootfs(image.digest) / "opt/a").read_text() == "new"
+    assert (store.rootfs(image.digest) / "opt/b").is_dir()
+
+
+SPARSE = ("--format=gnu", *(f"--sparse-version={version}" for version in ("0.0", "0.1", "1.0")))
+
+
+@pytest.mark.parametrize("form", SPARSE)
+async def test_a_file_with_holes_is_the_file_it_was(tmp_path: Path, form: str) -> None:
+    """Written by GNU tar; with more pieces than one header describes, and holes at both ends."""
+    source = tmp_path / "source"
+    source.mkdir()
+    with (source / "lastlog").open("wb") as file:
+        for piece in range(1, 40):
+            file.seek(piece * 65_536)
+            file.write(b"%d" % piece * 1000)
+        file.truncate(50 << 20)
+    (source / "after").write_text("after")
+    subprocess.run(["tar", "-C", source, "-cS", form, "-f", tmp_path / "packed.tar", "lastlog", "after"], check=True)
+    packed = (tmp_path / "packed.tar").read_bytes()
+    assert len(packed) < 1 << 20
+    store, image = await imported(tmp_path, packed)
+    stored = store.rootfs(image.digest) / "lastlog"
+    assert stored.read_bytes() == (source / "lastlog").read_bytes()
+    assert stored.stat().st_blocks * 512 < 1 << 20
+    assert (stored.parent / "after").read_text() == "after"
+
+
+async def test_a_directory_that_is_sent_keeps_pipes_and_capabilities(tmp_path: Path) -> None:
+    source = tmp_path / "source"
+    (source / "bin").mkdir(parents=True)
+    (source / "bin/ping").write_text("ping")
+    os.mkfifo(source / "queue")
+    capability = bytes.fromhex("0100000200200000000000000000000000000000")
+    if os.geteuid() == 0:
+        os.setxattr(source / "bin/ping", "security.capability", capability)
+    store, image = await imported(tmp_path, b"".join(upload.read(source)))
+    root = store.rootfs(image.digest)
+    assert (root / "queue").is_fifo()
+    if os.geteuid() == 0:
+        assert os.getxattr(root / "bin/ping", "security.capability") == b"\0" + capability[1:]
+
+
+async def test_what_an_image_does_not_keep_of_its_files_is_said(tmp_path: Path) -> None:
+    """Access control lists: who relies on them has to set them anew."""
+    file = io.BytesIO()
+    with tarfile.open(fileobj=file, mode="w", format=tarfile.PAX_FORMAT) as archive:
+        for name, headers in (("srv/open", {}), ("srv/for-ana", {"SCHILY.acl.access": "user::rw-,user:ana:r--"})):
+            member = tarfile.TarInfo(name)
+            member.pax_headers = headers
+            archive.addfile(member)
+    _, image = await imported(tmp_path, file.getvalue())
+    assert [note.rpartition(": ")[2] for note in image.notes] == ["'srv/for-ana'"]

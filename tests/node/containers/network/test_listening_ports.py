@@ -1,0 +1,28 @@
+"""Why nobody answers at a port, by the kernel's own tables."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from node.containers.network.listening_ports import instead_of
+
+HEAD = "  sl  local_address rem_address   st\n"
+LOOPBACK, EVERYWHERE = "0100007F", "00000000"
+
+
+@pytest.mark.parametrize(
+    ("listens", "said"),
+    [
+        ([(LOOPBACK, 8080)], "it listens at 127.0.0.1 alone; have it listen at 0.0.0.0"),
+        ([("0" * 24 + "01000000", 8080)], "it listens at 127.0.0.1 alone; have it listen at 0.0.0.0"),
+        ([(LOOPBACK, 8080), (EVERYWHERE, 8080)], ""),
+        ([(EVERYWHERE, 3000), (LOOPBACK, 9000)], "nothing listens there, but at port 3000"),
+        ([], ""),
+    ],
+)
+def test_a_refused_connection_is_explained(tmp_path: Path, listens: list[tuple[str, int]], said: str) -> None:
+    lines = [f"  {at}: {address}:{port:04X} 0:0 0A\n" for at, (address, port) in enumerate(listens)]
+    (tmp_path / "tcp").write_text(HEAD + "".join(lines))
+    assert instead_of(8080, tmp_path) == said

@@ -1,0 +1,320 @@
+"""Containers that exist in trio's clock alone: for tests of whatever uses a runtime.
+
+A `FakeHost` is what outlives an agent; a `FakeRuntime` is one agent's handle on it. Commands are words, not programs:
+
+    exit CODE               ends at once
+    sleep SECONDS [CODE]    ends then; at SIGTERM with 143
+    traps SIGNAL CODE       ends with the code at that signal, and of no other but KILL
+    stubborn                says "deaf", then ends only when killed
+    write TEXT              writes a line, ends with 0
+    missing                 does not start
+    oom                     is killed for lack of memory
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import get_args
+
+import trio
+
+from node.base.host.cgroups import Demand
+from node.containers.runtime.errors import (
+    EnterError,
+    FreezeError,
+    SignalError,
+    StartError,
+    UnknownContainerError,
+    UpdateError,
+)
+from node.containers.runtime.protocol import COPY_HELPER, Entrance, Exit, LogChunk, Recovered, Stream, Usage, Whom
+from node.containers.runtime.spec import ContainerSpec, Feature, name_taken, with_limits
+from scheduler.placement.requirements import MISSING_LIMITS
+
+ALL_FEATURES: frozenset[Feature] = frozenset(get_args(Feature))
+KILLED = 137
+
+
+@dataclass
+class _Container:
+    spec: ContainerSpec
+    started_s: float | None = None
+    exit: Exit | None = None
+    output: bytes = b""
+    ends_at_s: float = math.inf
+    ending: Exit = field(default_factory=lambda: Exit(exit_code=0))
+    lease_s: float = math.inf
+    frozen: bool = False
+    changed: trio.Event = field(default_factory=trio.Event)
+
+    def plan(self, at_s: float, ending: Exit) -> None:
+        """Ends it then, unless it ends before."""
+        if at_s < self.ends_at_s:
+            self.ends_at_s, self.ending = at_s, ending
+            self.wake()
+
+    def wake(self) -> None:
+        self.changed.set()
+        self.changed = trio.Event()
+
+
+class FakeHost:
+    """The machine below: give it to the next FakeRuntime, as an agent's restart would."""
+
+    def __init__(self, start_delay_s: float = 0.0) -> None:
+        self.containers: dict[str, _Container] = {}
+        self.start_delay_s = start_delay_s
+        self.log: list[tuple[str, str]] = []
+        """(step, name), in order."""
+
+
+class FakeRuntime:
+    def __init__(self, host: FakeHost | None = None, clock: Callable[[], float] = trio.current_time) -> None:
+        self.host = host or FakeHost()
+        self._clock = clock
+
+    @property
+    def name(self) -> str:
+        return "fake"
+
+    @property
+    def features(self) -> frozenset[Feature]:
+        return ALL_FEATURES
+
+    @property
+    def squeezer(self) -> None:
+        return None
+
+    @property
+    def abilities(self) -> frozenset[str]:
+        return frozenset(MISSING_LIMITS)
+
+    async def reserve(self, spec: ContainerSpec) -> None:
+        await trio.lowlevel.checkpoint()
+
+    async def prepare(self, spec: ContainerSpec) -> None:
+        await trio.lowlevel.checkpoint()
+        if spec.name in self.host.containers:
+            raise name_taken(spec.name)
+        self.host.containers[spec.name] = _Container(spec)
+        self.host.log.append(("prepare", spec.name))
+
+    async def start(self, spec: ContainerSpec) -> int:
+        container = self._known(spec.name)
+        await trio.sleep(self.host.start_delay_s)
+        self.host.log.append(("start", spec.name))
+        now_s = self._clock()
+        if spec.argv[0] == "missing":
+            reason = f"cannot run {spec.argv[0]}: No such file or directory"
+            container.exit = Exit(error=reason, ended_unix_s=now_s)
+            raise StartError(spec.name, reason)
+        container.started_s = now_s
+        self._run(container, now_s)
+        if spec.time_limit_s is not None:
+            self._plan_stop(container, now_s + spec.time_limit_s, Exit(timed_out=True))
+            if spec.warn_signal:
+                at_s = now_s + max(0.0, spec.time_limit_s - spec.warn_s)
+                self._plan_signal(container, spec.warn_signal, at_s, Exit())
+        return 0
+
+    def _run(self, container: _Container, now_s: float) -> None:
+        word, *rest = container.spec.argv
+        if word == "exit":
+            container.plan(now_s, Exit(exit_code=int(rest[0])))
+        elif word == "sleep":
+            container.plan(now_s + float(rest[0]), Exit(exit_code=int(rest[1]) if len(rest) > 1 else 0))
+        elif word == "late":
+            container.plan(now_s + float(rest[0]), Exit(exit_code=127))
+        elif word == "write":
+            container.output = " ".join(rest).encode() + b"\n"
+            container.plan(now_s, Exit(exit_code=0))
+        elif word == "stubborn":
+            container.output = b"deaf\n"
+        elif word == "oom":
+            container.plan(now_s, Exit(exit_code=KILLED, signal=9, oom_killed=True))
+
+    def _plan_stop(self, container: _Container, at_s: float, why: Exit, grace_s: float | None = None) -> None:
+        if grace_s != 0 and self._plan_signal(container, container.spec.stop_signal, at_s, why):
+            return
+        if container.spec.argv[0] in ("stubborn", "traps"):
+            at_s += container.spec.stop_grace_s if grace_s is None else grace_s
+            container.plan(at_s, replace(why, exit_code=KILLED, signal=9))
+        else:
+            code = KILLED if grace_s == 0 else 128 + signal.Signals[f"SIG{container.spec.stop_signal}"]
+            container.plan(at_s, replace(why, exit_code=code, signal=code - 128))
+
+    @staticmethod
+    def _plan_signal(container: _Container, name: str, at_s: float, why: Exit) -> bool:
+        """Whether its command traps the signal, and so ends by itself."""
+        word, *rest = container.spec.argv
+        if word != "traps" or rest[0] != name:
+            return False
+        container.plan(at_s, replace(why, exit_code=int(rest[1])))
+        return True
+
+    async def update(self, spec: ContainerSpec) -> None:
+        container = self._known(spec.name)
+        await trio.lowlevel.checkpoint()
+        if container.started_s is None or self._settled(container) is not None:
+            raise UpdateError(spec.name, "it does not run (any more)")
+        if spec.memory_bytes and spec.memory_bytes < container.spec.memory_bytes // 2:
+            raise UpdateError(spec.name, f"{container.spec.memory_bytes // 2} bytes are in use")
+        container.spec = replace(with_limits(container.spec, spec), labels=spec.labels)
+        self.host.log.append(("update", spec.name))
+
+    async def stop(self, name: str, grace_s: float) -> None:
+        container = self._known(name)
+        await trio.lowlevel.checkpoint()
+        self.host.log.append(("stop", name))
+        if self._settled(container) is None:
+            self._plan_stop(container, self._clock(), Exit(), grace_s)
+
+    async def signal(self, name: str, signal_name: str, whom: Whom) -> None:
+        await trio.lowlevel.checkpoint()
+        self._running(name, SignalError)
+        self.host.log.append((f"signal {signal_name} {whom}", name))
+
+    async def freeze(self, name: str) -> None:
+        await trio.lowlevel.checkpoint()
+        self._running(name, FreezeError).frozen = True
+        self.host.log.append(("freeze", name))
+
+    async def thaw(self, name: str) -> None:
+        await trio.lowlevel.checkpoint()
+        self._running(name, FreezeError).frozen = False
+        self.host.log.append(("thaw", name))
+
+    def is_frozen(self, name: str) -> bool:
+        container = self.host.containers.get(name)
+        return container is not None and container.frozen and self._settled(container) is None
+
+    def command_processes(self, name: str) -> set[int]:
+        """`late S`: a command that is not there, on a host that takes so long to find that out."""
+        container = self._known(name)
+        return {1} if self._settled(container) is None and container.spec.argv[0] != "late" else set()
+
+    def entrance(self, name: str, *, tty: bool = False) -> Entrance:
+        """There is no inside: what follows runs on this host."""
+        self._running(name, EnterError)
+        return Entrance((), (sys.executable, "-I", str(COPY_HELPER), "0"))
+
+    def _running(self, name: str, error: type[FreezeError | EnterError | SignalError]) -> _Container:
+        container = self._known(name)
+        if container.started_s is None or self._settled(container) is not None:
+            raise error(name, "it does not run (any more)")
+        return container
+
+    async def kill(self, name: str) -> None:
+        await self.stop(name, 0)
+
+    async def wait(self, name: str) -> Exit:
+        container = self._known(name)
+        while (ending := self._settled(container)) is None:
+            if container.started_s is None:
+                raise UnknownContainerError(f"container {name} was prepared, but not started")
+            until_s = min(container.ends_at_s, container.lease_s)
+            with trio.move_on_after(until_s - self._clock()):
+                await container.changed.wait()
+        await trio.lowlevel.checkpoint()
+        return ending
+
+    def _settled(self, container: _Container) -> Exit | None:
+        """Its exit, if by now it has ended."""
+        now_s = self._clock()
+        if container.exit is None and container.lease_s <= min(now_s, container.ends_at_s):
+            self._plan_stop(container, container.lease_s, Exit(lease_expired=True))
+            container.lease_s = math.inf
+        if container.exit is None and container.ends_at_s <= now_s:
+            container.exit = replace(
+                container.ending,
+                started_unix_s=container.started_s,
+                ended_unix_s=container.ends_at_s,
+                written=(len(container.output), 0),
+            )
+        return container.exit
+
+    async def set_lease(self, name: str, lease_s: float) -> None:
+        container = self._known(name)
+        await trio.lowlevel.checkpoint()
+        container.lease_s = self._clock() + lease_s
+        container.wake()
+
+    async def recover(self) -> list[Recovered]:
+        await trio.lowlevel.checkpoint()
+        return [self._recovered(name, self.host.containers[name]) for name in sorted(self.host.containers)]
+
+    def _recovered(self, name: str, container: _Container) -> Recovered:
+        if container.started_s is None and container.exit is None:
+            error = "the agent ended before it was started"
+            container.exit = Exit(error=error, ended_unix_s=self._clock())
+        ending = self._settled(container)
+        return Recovered(name, running=ending is None, exit=ending, spec=container.spec)
+
+    async def remove(self, name: str) -> None:
+        await trio.lowlevel.checkpoint()
+        container = self.host.containers.pop(name, None)
+        if container is not None:
+            self.host.log.append(("remove", name))
+            container.plan(self._clock(), Exit(exit_code=KILLED, signal=9))
+
+    def usage(self) -> Mapping[str, Usage]:
+        return {
+            name: Usage(memory_bytes=container.spec.memory_bytes // 2, cpu_ns=0, pids=1)
+            for name, container in self.host.containers.items()
+            if container.started_s is not None and self._settled(container) is None
+        }
+
+    async def written(self, *, files: bool = False) -> Mapping[str, int]:
+        await trio.lowlevel.checkpoint()
+        return dict.fromkeys(self.host.containers, 0)
+
+    def steps_path(self, name: str) -> Path | None:
+        return None
+
+    def demand(self) -> Mapping[str, Demand]:
+        return {name: Demand(usage.cpu_ns, 0, usage.memory_bytes) for name, usage in self.usage().items()}
+
+    def demand_of(self, name: str) -> Demand | None:
+        return self.demand().get(name)
+
+    def pressure(self) -> None:
+        return None
+
+    def log_path(self, name: str, stream: Stream) -> Path:
+        return Path("/nonexistent") / name / stream
+
+    def read_log(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
+        output = self._known(name).output if stream == "stdout" else b""
+        offset = min(offset, len(output))
+        return LogChunk(offset, output[offset : offset + bytes_max], len(output))
+
+    def await_reader(self, name: str, stream: Stream, offset: int, wait_s: float) -> None:
+        """Nothing is ever dropped."""
+        self._known(name)
+
+    def link_logs(self, name: str, directory: Path) -> int:
+        output = self._known(name).output
+        if output:
+            (directory / "stdout").write_bytes(output)
+        return len(output)
+
+    def first_process(self, name: str) -> int | None:
+        return None
+
+    def forget_rootfs(self, rootfs: Path) -> None:
+        """Nothing is kept of an image."""
+
+    async def purge(self) -> None:
+        for name in list(self.host.containers):
+            await self.remove(name)
+
+    def _known(self, name: str) -> _Container:
+        try:
+            return self.host.containers[name]
+        except KeyError:
+            raise UnknownContainerError(f"no container {name} on this node") from None

@@ -1,0 +1,23 @@
+"""A node that is short of memory is no fault of the containers that it can't set up."""
+
+from __future__ import annotations
+
+import pytest
+
+from node.containers.allocations.faults import is_nodes_fault
+from node.containers.runtime.protocol import Exit
+from node.containers.runtime.start_failure import KILLED, not_started
+
+
+@pytest.mark.parametrize(
+    ("ending", "nodes_fault"),
+    [
+        (Exit(error="its node had no memory left for its set-up", killed_for_others=True), True),
+        (Exit(error="its memory limit is too small for its set-up", oom_killed=True), False),
+        (Exit(error=f"lxc-execute {KILLED}, and the container with it"), True),
+        (Exit(error=f"lxc-execute {KILLED}, and the container with it", oom_killed=True), False),
+        (Exit(error="lxc-execute: no such image"), False),
+    ],
+)
+def test_a_set_up_that_dies_below_its_own_memory_limit_costs_the_job_no_try(ending: Exit, nodes_fault: bool) -> None:
+    assert is_nodes_fault(not_started("1001.0.1", ending)) is nodes_fault

@@ -1,0 +1,173 @@
+"""How many containers are kept for tasks that may follow each other, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+
+import pytest
+import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from node.containers.runtime.lxc import warm_containers
+from node.containers.runtime.lxc.warm_containers import KeptContainers
+from node.containers.runtime.spec import ContainerSpec, HostFolders, Session
+
+SET_UP_S = 0.3
+TASKS, AT_ONCE = 100, 8
+
+
+@dataclass
+class Maker:
+    """Containers that take so long to be ready, one more for each that is being made at the same time."""
+
+    made: list[str] = field(default_factory=list)
+    making: int = 0
+    made_at_once: int = 0
+    removed: list[str] = field(default_factory=list)
+
+    async def reserve(self, spec: ContainerSpec) -> None:
+        await trio.lowlevel.checkpoint()
+
+    async def prepare(self, spec: ContainerSpec) -> None:
+        self.making += 1
+        self.made_at_once = max(self.made_at_once, self.making)
+        await trio.sleep(SET_UP_S * self.making)
+        self.making -= 1
+
+    async def start(self, spec: ContainerSpec) -> int:
+        await trio.lowlevel.checkpoint()
+        self.made.append(spec.name)
+        return 1
+
+    async def remove(self, name: str) -> None:
+        self.removed.append(name)
+        await trio.sleep(SET_UP_S)
+
+    def first_process(self, name: str) -> int | None:
+        return 1
+
+    def runs(self, name: str) -> bool:
+        return True
+
+    def is_littered(self, name: str) -> bool:
+        return False
+
+
+@pytest.fixture
+def maker(monkeypatch: pytest.MonkeyPatch) -> Maker:
+    async def run_here(work: Callable[..., object], *arguments: object) -> object:
+        await trio.lowlevel.checkpoint()
+        return work(*arguments)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_here)  # virtual time does not wait for threads
+    monkeypatch.setattr(warm_containers, "only_child", lambda pid: 2)
+    return Maker()
+
+
+def task(index: int) -> ContainerSpec:
+    return ContainerSpec(name=f"1.{index}.1", argv=("true",), tmpfs_bytes=1 << 20, reuse="1")
+
+
+def element(index: int) -> ContainerSpec:
+    """Of a batch script's array: with its own file for output, and nobody knows how long such ones run."""
+    session, folders = Session(1000, 1000, stdout=f"/home/ana/{index}"), HostFolders(system=True)
+    return replace(task(index), tmpfs_bytes=0, session=session, host_folders=folders, host_network=True)
+
+
+async def run_tasks(
+    maker: Maker, task_s: float, tasks: int = TASKS, task: Callable[[int], ContainerSpec] = task
+) -> float:
+    """Run an array's tasks, so many at once; return how long all took."""
+    containers, slots, began_s = KeptContainers(maker), trio.CapacityLimiter(AT_ONCE), trio.current_time()
+
+    async def run(index: int) -> None:
+        async with slots:
+            assert await containers.enter(task(index))
+            await trio.sleep(task_s)
+            containers.leave(task(index).name, task_s)
+
+    async with trio.open_nursery() as nursery:
+        for index in range(tasks):
+            nursery.start_soon(run, index)
+    return trio.current_time() - began_s
+
+
+async def test_very_short_tasks_share_at_most_two_kept_containers(maker: Maker, autojump_clock: MockClock) -> None:
+    await run_tasks(maker, 0.01)
+    assert len(maker.made) <= 2
+
+
+async def test_elements_wait_for_each_other_only_once_one_has_ended(maker: Maker, autojump_clock: MockClock) -> None:
+    await run_tasks(maker, 60.0, tasks=2 * AT_ONCE, task=element)
+    assert (maker.made_at_once, len(maker.made)) == (AT_ONCE, AT_ONCE)
+
+
+async def test_long_tasks_soon_have_a_kept_container_each(maker: Maker, autojump_clock: MockClock) -> None:
+    took_s = await run_tasks(maker, 60.0)
+    assert len(maker.made) == AT_ONCE
+    assert took_s < 60.0 * -(-TASKS // AT_ONCE) + 10 * SET_UP_S
+
+
+async def test_many_short_tasks_get_as_many_kept_containers_as_run_at_once(
+    maker: Maker, autojump_clock: MockClock
+) -> None:
+    took_s = await run_tasks(maker, 0.03, tasks=2000)
+    assert len(maker.made) == AT_ONCE
+    assert took_s < 3 * 2000 * 0.03 / AT_ONCE
+
+
+async def test_a_cancelled_task_leaves_its_turn_at_a_kept_container_to_the_next(
+    maker: Maker, autojump_clock: MockClock
+) -> None:
+    containers, entered = KeptContainers(maker), []
+
+    async def enter(index: int, patience: trio.CancelScope) -> None:
+        with patience:
+            await containers.enter(task(index))
+            entered.append(index)
+
+    await enter(0, trio.CancelScope())
+    patience = [trio.CancelScope(), trio.CancelScope()]
+    async with trio.open_nursery() as nursery:
+        for index, each in enumerate(patience, 1):
+            nursery.start_soon(enter, index, each)
+            await wait_all_tasks_blocked()
+        patience[0].cancel()
+        containers.leave(task(0).name)  # to the first, who is given up in this very moment
+    assert entered == [0, 2]
+    assert len(maker.made) == 1
+
+
+async def test_no_task_begins_in_a_kept_container_that_is_being_removed(
+    maker: Maker, autojump_clock: MockClock
+) -> None:
+    containers = KeptContainers(maker)
+    async with trio.open_nursery() as nursery:
+        for index in range(2):
+            nursery.start_soon(containers.enter, task(index))
+    for index in range(2):
+        containers.leave(task(index).name)
+    while not maker.removed:
+        await trio.sleep(SET_UP_S / 10)
+    await containers.enter(task(2))
+    await trio.sleep(10 * SET_UP_S)
+    assert len(maker.removed) == 2
+    assert containers.container_of(task(2).name) not in maker.removed
+
+
+async def test_tasks_that_can_not_share_a_container_do_not_wait_for_one(
+    maker: Maker, autojump_clock: MockClock
+) -> None:
+    containers = KeptContainers(maker)
+    alone = [ContainerSpec(name=f"1.{index}.1", argv=("true",), reuse="1", host_network=True) for index in range(3)]
+    entered: list[bool] = []
+
+    async def enter(spec: ContainerSpec) -> None:
+        entered.append(await containers.enter(spec))
+
+    with trio.fail_after(1):
+        async with trio.open_nursery() as nursery:
+            for each in alone:
+                nursery.start_soon(enter, each)
+    assert entered == [False] * 3

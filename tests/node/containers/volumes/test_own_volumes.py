@@ -1,0 +1,156 @@
+"""Users' volumes are created only by accepted requests, and a missing volume is never replaced by an empty one."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import cast
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from cluster import KeyRing
+from node.base.errors import Busy, InvalidValue, VolumeUnavailable
+from node.base.security.job_secrets import JobSecrets
+from node.containers.allocations.faults import is_nodes_fault
+from node.containers.images.exchange import ImageExchange
+from node.containers.volumes.quotas import Rooms
+from node.containers.volumes.registry import OWNERS_MAX, OwnVolume, VolumeBook
+from node.containers.volumes.user_volumes import OwnVolumes
+from node.driver.home_service import HomeService
+from scheduler.model.errors import InvalidSpec, OwnerOverloaded
+from scheduler.model.events import DeployService, ResourcesMeasured, SetSetting
+from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.notice import Notice, NoticeKind
+from scheduler.model.resources import Resources
+from scheduler.model.schedule import Schedule
+from scheduler.model.settings import User
+from scheduler.model.spec.files import OWN, Config, Files, Secret, Volume
+from tests.node.shell import NODE, SPEC, CountingLedger, Wire, running
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+
+def using(*names: str) -> JobSpec:
+    return replace(SPEC, files=Files(volumes=tuple(Volume(name=OWN, target=f"/{n}", folder=n) for n in names)))
+
+
+class Host:
+    """The volume manager of one node, with an empty data directory."""
+
+    def __init__(self, wire: Wire, name: str, root: Path) -> None:
+        root.mkdir(exist_ok=True)
+        self.directory = root / "volumes"
+        self.directory.mkdir()
+        self.events: list[Notice] = []
+        self.book = VolumeBook(root / "book")
+        self.volumes = OwnVolumes(
+            self.book, Rooms(root / "rooms"), self.directory, 1 << 30, wire.join(name),
+            lambda: [each for each in wire.nodes if each != name], self.events.extend,
+        )  # fmt: skip
+
+    async def start_task(self, name: str) -> None:
+        await self.volumes.use("ana", using(name))
+        (self.directory / "ana" / name).mkdir(parents=True, exist_ok=True)
+        await self.volumes.mark_created("ana", using(name))
+
+
+async def test_reinstalled_host_refuses_tasks_until_the_volume_is_removed(tmp_path: Path) -> None:
+    wire = Wire()
+    other, first = Host(wire, "n2", tmp_path / "n2"), Host(wire, "n1", tmp_path / "n1")
+    await first.start_task("rows")
+    reinstalled = Host(wire, "n1", tmp_path / "reinstalled")
+    wire.cut.add("n2")
+    with pytest.raises(VolumeUnavailable, match="n2 does not respond"):
+        await reinstalled.start_task("rows")
+    wire.cut.clear()
+    for _ in range(2):
+        with pytest.raises(VolumeUnavailable, match="rows is missing on n1") as refusal:
+            await reinstalled.start_task("rows")
+    assert is_nodes_fault(refusal.value)
+    assert [(each.kind, each.owner) for each in reinstalled.events] == [(NoticeKind.VOLUME_MISSING, "ana")]
+    await other.volumes.forget("ana", "rows")
+    await reinstalled.start_task("rows")
+
+
+async def test_volume_of_a_released_version_is_protected_and_returns_with_its_disk(tmp_path: Path) -> None:
+    host = Host(Wire(), "n1", tmp_path)
+    host.book.merge([OwnVolume("ana", "rows", "n1", 1), OwnVolume("ana", "unused", "n1", 1)])
+    (host.directory / "ana/rows").mkdir(parents=True)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.volumes.run)
+        while not host.volumes.sizes:
+            await trio.sleep(1)
+        nursery.cancel_scope.cancel()
+    await host.start_task("unused")
+    shutil.move(host.directory / "ana", tmp_path / "unmounted")
+    with pytest.raises(VolumeUnavailable):
+        await host.start_task("rows")
+    shutil.move(tmp_path / "unmounted", host.directory / "ana")
+    await host.start_task("rows")
+
+
+@asynccontextmanager
+async def home_with_volumes(root: Path) -> AsyncIterator[tuple[HomeService, VolumeBook]]:
+    async with running(CountingLedger()) as node:
+        labels = ("services", "instances"), ("volumes", OWN), ("volumes-writable", OWN)
+        node.effects.post(ResourcesMeasured(NODE, NODE, Resources(), labels))
+        host, secrets = Host(Wire(), "n1", root), JobSecrets(KeyRing(bytes(32)))
+        host.volumes.follow(node.effects.machine, node.effects.post)
+        images = cast(ImageExchange, None)
+        yield HomeService(node.effects, images, secrets, image_required=False, volumes=host.volumes), host.book
+
+
+def service(*, plan: bool = False, replicas: int = 1) -> DeployService:
+    return DeployService("ana", "db", replace(using("service"), kind=JobKind.SERVICE), replicas, None, 0.0, plan)
+
+
+def schedule(every: str = "1h") -> Schedule:
+    return Schedule("ana", "backup", 0, "", using("schedule"), every, "UTC")
+
+
+async def test_only_accepted_requests_create_volumes(tmp_path: Path) -> None:
+    async with home_with_volumes(tmp_path) as (home, book):
+        assert (await home.forecast("ana", using("job"))).places == {"n1": 1}
+        await home.deploy(service(plan=True))
+        await home.set_schedule(schedule(), new=False, test=True, by="ana")
+        await home.resolve_site_spec("ana", using("site"))
+        with pytest.raises(InvalidSpec):
+            await home.deploy(service(replicas=-1))
+        with pytest.raises(InvalidSpec):
+            await home.set_schedule(schedule("1s"), new=False, test=False, by="ana")
+        with pytest.raises(InvalidSpec):
+            await home.submit_all("ana", [using("listed"), replace(SPEC, time_limit_s=-1.0)])
+        nameless = replace(SPEC, files=Files(volumes=(Volume(name=OWN, target="/data"),)))
+        with pytest.raises(InvalidValue, match=r"\[1\]"):
+            await home.submit_all("ana", [using("listed"), nameless])
+        assert book.entries() == []
+        await home.submit("ana", using("job"))
+        await home.submit_all("ana", [using("listed"), using("listed", "job")])
+        await home.deploy(service())
+        await home.set_schedule(schedule(), new=False, test=False, by="ana")
+        assert [each.name for each in book.of("ana")] == ["job", "listed", "schedule", "service"]
+
+
+async def test_dry_runs_apply_the_same_limits_as_real_requests(tmp_path: Path) -> None:
+    async with home_with_volumes(tmp_path) as (home, book):
+        book.merge(OwnVolume("ana", f"v{number}", "n1", 1) for number in range(OWNERS_MAX - 1))
+        await home.ask(SetSetting("user/bo", User(jobs_max=1), 0.0))
+        await home.submit("bo", SPEC)
+        for request in (home.forecast, home.submit):
+            with pytest.raises(Busy, match="the limit is 200"):
+                await request("ana", using("one", "two"))
+            with pytest.raises(OwnerOverloaded):
+                await request("bo", using("one"))
+        with pytest.raises(Busy, match="the limit is 200"):
+            await home.submit_all("ana", [using("one"), using("two")])
+        assert len(book.entries()) == OWNERS_MAX - 1
+
+
+async def test_forecast_accepts_secrets_and_configs(tmp_path: Path) -> None:
+    files = Files(secrets=(Secret(name="key", content=b"x"),), configs=(Config(target="/etc/x", content=b"x"),))
+    async with home_with_volumes(tmp_path) as (home, _):
+        await home.forecast("ana", replace(SPEC, files=files))

@@ -1,0 +1,245 @@
+"""What becomes of a ledger whose files were damaged, lost or replaced: it is noticed, or nothing is missing."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from node.ledger.origin import read_origin
+from node.ledger.protocol import Content, LedgerCorrupt
+from node.ledger.sqlite.ledger import SqliteLedger
+from scheduler.model.actions import Delete, Put
+
+COMMITS = 40
+
+
+class Killed:
+    """The files of a ledger whose agent was killed, and what it held."""
+
+    def __init__(self, folder: Path, content: Content, early: bytes) -> None:
+        self.path = folder / "ledger.db"
+        self.log = folder / "ledger.db-wal"
+        self.lock = folder / "ledger.db.lock"
+        self.content = content
+        self.early = early  # the file itself after an earlier stop, with a single row
+
+    def files(self) -> dict[str, bytes]:
+        return {path.name: path.read_bytes() for path in (self.path, self.log) if path.exists()}
+
+
+async def commit_some(ledger: SqliteLedger, rng: random.Random, commits: int = COMMITS) -> None:
+    for number in range(commits):
+        await ledger.commit([Put("jobs", f"{number}", rng.randbytes(900)), Put("last", "job", b"%d" % number)])
+
+
+async def killed(tmp_path: Path, seed: int = 0) -> Killed:
+    """What lies on the disk while an agent works is what kill -9 leaves."""
+    rng = random.Random(seed)
+    working = tmp_path / "working"
+    working.mkdir()
+    ledger = await SqliteLedger.open(working / "ledger.db")
+    await ledger.commit([Put("jobs", "1", b"early")])
+    await ledger.close()
+    early = (working / "ledger.db").read_bytes()
+    ledger = await SqliteLedger.open(working / "ledger.db")
+    await commit_some(ledger, rng)
+    await ledger.close()
+    ledger = await SqliteLedger.open(working / "ledger.db")
+    await commit_some(ledger, rng)
+    shutil.copytree(working, tmp_path / "killed")
+    content = await ledger.load()
+    await ledger.close()
+    return Killed(tmp_path / "killed", content, early)
+
+
+async def content_of(path: Path, *, used: bool = False) -> Content:
+    ledger = await SqliteLedger.open(path, used=used)
+    try:
+        return await ledger.load()
+    finally:
+        await ledger.close()
+
+
+def overwrite(path: Path, offset: int, data: bytes = b"\x55" * 8) -> None:
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(data)
+
+
+async def test_after_a_kill_everything_is_there(tmp_path: Path) -> None:
+    ledger = await killed(tmp_path)
+    assert len(ledger.log.read_bytes()) > 100_000
+    assert await content_of(ledger.path) == ledger.content
+
+
+@pytest.mark.parametrize("share", [0.0, 0.0003, 0.1, 0.5, 0.9, 0.999])
+async def test_a_log_that_was_damaged_anywhere_is_refused_and_left_as_it_is(tmp_path: Path, share: float) -> None:
+    ledger = await killed(tmp_path)
+    overwrite(ledger.log, int(share * (ledger.log.stat().st_size - 8)))
+    before = ledger.files()
+    for _ in range(2):  # a service manager starts the agent again and again
+        with pytest.raises(LedgerCorrupt, match=r"ledger\.db-wal is damaged: up to 41 commits.*restore a backup"):
+            await content_of(ledger.path)
+        assert ledger.files() == before
+
+
+async def test_a_log_that_is_gone_or_cut_off_is_missed(tmp_path: Path) -> None:
+    ledger = await killed(tmp_path)
+    with ledger.log.open("r+b") as file:
+        file.truncate(ledger.log.stat().st_size - 5000)
+    with pytest.raises(LedgerCorrupt, match=r"ledger\.db-wal is damaged"):
+        await content_of(ledger.path)
+    ledger.log.unlink()
+    with pytest.raises(LedgerCorrupt, match=r"ledger\.db-wal is missing"):
+        await content_of(ledger.path)
+
+
+@pytest.mark.parametrize("emptied", [True, False])
+async def test_a_file_that_is_emptied_or_gone_is_missed_and_its_log_is_kept(tmp_path: Path, emptied: bool) -> None:
+    ledger = await killed(tmp_path)
+    ledger.path.unlink()
+    if emptied:
+        ledger.path.touch()
+    log = ledger.log.read_bytes()
+    with pytest.raises(LedgerCorrupt, match=rf"ledger\.db is {'empty' if emptied else 'missing'}"):
+        await content_of(ledger.path)
+    assert ledger.log.read_bytes() == log
+
+
+async def test_a_ledger_that_nothing_is_known_of_is_missed_where_an_agent_has_worked(tmp_path: Path) -> None:
+    """As the first release left it: its lock says no more than a process number."""
+    (tmp_path / "ledger.db").touch()
+    (tmp_path / "ledger.db.lock").write_text("1234\n")
+    with pytest.raises(LedgerCorrupt, match=r"ledger\.db is empty"):
+        await content_of(tmp_path / "ledger.db", used=True)
+    assert await content_of(tmp_path / "ledger.db") == {}
+
+
+async def test_a_commit_that_was_being_written_is_no_damage(tmp_path: Path) -> None:
+    ledger = await killed(tmp_path)
+    with ledger.log.open("ab") as file:
+        file.write(ledger.log.read_bytes()[32:9000])  # frames with the right salts, which nothing ends
+    assert await content_of(ledger.path) == ledger.content
+
+
+async def test_a_ledger_opens_whole_beside_an_older_lock_file(tmp_path: Path) -> None:
+    """A power loss may take the newest words about the ledger, and none of its commits."""
+    ledger = await SqliteLedger.open(tmp_path / "ledger.db")
+    lock = tmp_path / "ledger.db.lock"
+    words = [lock.read_bytes()]
+    for number in range(300):
+        await ledger.commit([Put("jobs", str(number % 50), random.randbytes(30_000))])
+        words.append(lock.read_bytes())
+    content = await ledger.load()
+    for number in (0, 1, 5, 100, 200, 290, 300):
+        shutil.copytree(tmp_path, tmp_path.with_name(f"{tmp_path.name}-{number}"))
+        copy = tmp_path.with_name(f"{tmp_path.name}-{number}")
+        (copy / "ledger.db.lock").write_bytes(words[number])
+        assert await content_of(copy / "ledger.db") == content, number
+        shutil.rmtree(copy)
+    await ledger.close()
+
+
+async def test_an_older_ledger_put_in_place_by_hand_says_that_it_may_lack_commits(tmp_path: Path) -> None:
+    """The log of the newer one is not for it: mixed, they would be a state that never was."""
+    ledger = await killed(tmp_path)
+    ledger.path.write_bytes(ledger.early)
+    content = await content_of(ledger.path)
+    assert content["jobs"] == {"1": b"early"}
+    origin = read_origin(content)
+    assert origin is not None
+    assert origin.why == "older file"
+    assert ledger.log.with_name("ledger.db-wal.outdated").exists()
+    assert await content_of(ledger.path) == content
+
+
+async def test_a_log_that_somebody_folded_in_who_looked_is_not_missed(tmp_path: Path) -> None:
+    """SQLite's tools remove the log of a killed agent when they close the file."""
+    ledger = await killed(tmp_path)
+    with closing(sqlite3.connect(ledger.path)) as looking:
+        assert looking.execute("SELECT count(*) FROM record").fetchone() == (COMMITS + 1,)
+    assert not ledger.log.exists()
+    assert await content_of(ledger.path) == ledger.content
+
+
+async def test_an_old_copy_beside_a_log_that_began_anew_since_is_an_older_ledger(tmp_path: Path) -> None:
+    """What the log had before is in the file that was replaced, and nowhere else."""
+    working = tmp_path / "working"
+    working.mkdir()
+    ledger = await SqliteLedger.open(working / "ledger.db")
+    rows = [Put("jobs", str(number), bytes(10_000)) for number in range(50)]
+    copies, last = [], b""
+    for number in range(40):  # the log begins anew after 8 of them; all go to pages that are there already
+        last = b"%d" % number
+        await ledger.commit([*rows, Put("jobs", "7", last)])
+        copies.append((working / "ledger.db").read_bytes())
+    shutil.copytree(working, tmp_path / "killed")
+    await ledger.close()
+    for number in (39, 33, 20, 9):
+        shutil.copytree(tmp_path / "killed", tmp_path / str(number))
+        path = tmp_path / str(number) / "ledger.db"
+        path.write_bytes(copies[number])
+        content = await content_of(path)
+        assert content["jobs"]["7"] == last or read_origin(content) is not None, number
+        assert len(content["jobs"]) == 50
+    assert content["jobs"]["7"] != last, "this one is too old for the log"
+
+
+async def test_an_older_ledger_put_back_with_its_log_is_whole_and_says_that_it_is_older(tmp_path: Path) -> None:
+    working = tmp_path / "working"
+    working.mkdir()
+    ledger = await SqliteLedger.open(working / "ledger.db")
+    for number in range(400):
+        await ledger.commit([Put("jobs", str(number % 90), random.Random(number).randbytes(20_000))])
+        if number in (3, 150, 390):
+            shutil.copytree(working, tmp_path / str(number))
+            (tmp_path / str(number) / "content").write_text(repr(await ledger.load()))
+    shutil.copytree(working, tmp_path / "killed")
+    await ledger.close()
+    known = (tmp_path / "killed" / "ledger.db.lock").read_bytes()
+    for number in (3, 150, 390):
+        for name in ("ledger.db", "ledger.db-wal"):
+            shutil.copy(tmp_path / str(number) / name, tmp_path / "killed")
+        (tmp_path / "killed" / "ledger.db.lock").write_bytes(known)
+        content = await content_of(tmp_path / "killed" / "ledger.db")
+        assert read_origin(content) is not None, number
+        assert repr({"jobs": content["jobs"]}) == (tmp_path / str(number) / "content").read_text()
+
+
+@pytest.mark.parametrize("seed", range(40))
+async def test_eight_bytes_overwritten_anywhere_are_noticed_or_harm_nothing(tmp_path: Path, seed: int) -> None:
+    print("seed", seed)
+    rng = random.Random(seed)
+    ledger = await killed(tmp_path, seed)
+    if rng.random() < 0.5:
+        await content_of(ledger.path)  # closed in order: the log is folded in
+    target = rng.choice([path for path in (ledger.path, ledger.log) if path.exists()])
+    offset = rng.randrange(target.stat().st_size - 8)
+    data = rng.choice([bytes(8), b"00000000", rng.randbytes(8)])
+    overwrite(target, offset, data)
+    print(target.name, offset, data)
+    try:
+        assert await content_of(ledger.path) == ledger.content
+    except LedgerCorrupt as error:
+        assert "ledger.db" in str(error)  # noqa: PT017 (either is right)
+
+
+async def test_rows_written_by_an_agent_that_knows_no_checksums_are_taken(tmp_path: Path) -> None:
+    path = tmp_path / "ledger.db"
+    ledger = await SqliteLedger.open(path)
+    await ledger.commit([Put("jobs", "1", b"a"), Put("jobs", "2", b"b")])
+    await ledger.close()
+    (tmp_path / "ledger.db.lock").write_text("1234\n")  # as the first release does before anything else
+    with sqlite3.connect(path) as connection:
+        upsert = "INSERT INTO record VALUES (?, ?, ?) ON CONFLICT (name, key) DO UPDATE SET value = excluded.value"
+        connection.executemany(upsert, [("jobs", "1", b"A"), ("jobs", "3", b"C")])
+    connection.close()
+    ledger = await SqliteLedger.open(path)
+    await ledger.commit([Put("jobs", "4", b"d"), Delete("jobs", "2")])
+    await ledger.close()
+    assert await content_of(path) == {"jobs": {"1": b"A", "3": b"C", "4": b"d"}}

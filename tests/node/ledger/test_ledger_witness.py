@@ -1,0 +1,110 @@
+"""The file beside the ledger notices an older ledger, another one, and copies; and nothing else."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from node.ledger import witness as module
+from node.ledger.protocol import LedgerReplaced
+from node.ledger.witness import LedgerWitness, WitnessedLedger
+from scheduler.model.actions import Delete, Put
+from tests.node.ledger.memory_ledger import MemoryLedger
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """A data directory whose ledger has come to job 7001."""
+    folder = tmp_path / "n1"
+    folder.mkdir()
+    (folder / "ledger.db").write_bytes(b"rows")
+    opened = witness_of(folder)
+    assert opened.missing
+    opened.renew(5, 1)
+    opened.saw([Put("jobs", "7001", b""), Put("tasks", "9001.0", b""), Delete("jobs", "8001")])
+    opened.close()
+    return folder
+
+
+def witness_of(folder: Path) -> LedgerWitness:
+    return LedgerWitness(folder / "ledger.witness", folder / "ledger.db")
+
+
+def test_a_restart_finds_everything_as_it_was(folder: Path) -> None:
+    for sequence in (7, 9):
+        witness = witness_of(folder)
+        assert (witness.missing, witness.copied(), witness.sequence) == (False, "", sequence)
+        witness.renew(sequence, 1)
+        witness.saw([Put("jobs", "9001", b"")])
+        witness.close()
+
+
+def replaced(folder: Path) -> None:
+    shutil.copy(folder / "ledger.db", folder / "backup")
+    (folder / "backup").replace(folder / "ledger.db")
+
+
+def restored(folder: Path) -> None:
+    shutil.copytree(folder, folder.with_name("backup"))
+    shutil.rmtree(folder)
+    folder.with_name("backup").rename(folder)
+
+
+def test_an_older_copy_that_was_put_over_the_directory_as_it_is_is_noticed(folder: Path, tmp_path: Path) -> None:
+    """As by `cp -a backup/. directory`: files keep their inodes, and have what they had."""
+    shutil.copytree(folder, tmp_path / "backup")
+    witness = witness_of(folder)
+    witness.renew(7, 1)
+    shutil.copytree(tmp_path / "backup", folder, dirs_exist_ok=True)
+    assert witness_of(folder).copied(), "since then an agent has worked here, though it took no job"
+    witness = witness_of(folder)
+    witness.renew(7, 1)
+    witness.saw([Put("jobs", "8001", b"")])
+    witness.close()
+    shutil.copytree(tmp_path / "backup", folder, dirs_exist_ok=True)
+    assert witness_of(folder).sequence == 8, "the ledger knows of job 7 alone"
+    witness_of(folder).renew(5000, 1)
+    assert (witness_of(folder).copied(), witness_of(folder).sequence) == ("", 5000)
+
+
+@pytest.mark.parametrize("change", [replaced, restored])
+def test_copies_are_noticed_until_they_are_trusted(change: Callable[[Path], None], folder: Path) -> None:
+    change(folder)
+    witness = witness_of(folder)
+    assert witness.copied()
+    witness.renew(7, 1)
+    witness.close()
+    assert not witness_of(folder).copied()
+
+
+def test_another_machine_is_noticed(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "machine-id").write_text("another\n")
+    monkeypatch.setattr(module, "MACHINE_ID", tmp_path / "machine-id")
+    assert "another machine" in witness_of(folder).copied()
+
+
+@pytest.mark.parametrize("content", [b"", b"\n", b"7", b"[]", b"{", b"\xff"])
+def test_of_a_broken_file_the_name_still_tells(content: bytes, folder: Path) -> None:
+    (folder / "ledger.witness.7").write_bytes(content)
+    assert (witness_of(folder).missing, witness_of(folder).sequence) == (True, 7)
+
+
+async def test_no_client_hears_of_a_job_that_went_to_a_directory_which_is_gone(folder: Path) -> None:
+    """It was emptied, replaced, or its disk set back to a snapshot under the running agent."""
+    witness = witness_of(folder)
+    witness.renew(7, 1)
+    (folder / "ledger.witness.7").rename(folder / "ledger.witness.5")
+    with pytest.raises(LedgerReplaced, match="while its agent ran"):
+        await WitnessedLedger(MemoryLedger(), witness).commit([Put("jobs", "8001", b"")])
+
+
+async def test_clients_hear_of_a_job_after_the_witness(folder: Path) -> None:
+    witness = witness_of(folder)
+    witness.renew(7, 1)
+    ledger = WitnessedLedger(MemoryLedger(), witness)
+    await ledger.commit([Put("jobs", "12001", b"")])
+    assert witness_of(folder).sequence == 12
+    await ledger.close()

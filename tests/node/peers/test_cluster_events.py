@@ -1,0 +1,178 @@
+"""The stream of all nodes' events: nothing is lost and nothing doubled, wherever a reader goes on."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+
+import pytest
+import trio
+import trio.testing
+
+from node.base.errors import InvalidValue, PeerUnreachable
+from node.peers.events.cluster import ClusterEvents
+from node.peers.events.cursor import Cursor
+from node.peers.events.event import EventFilter
+from node.peers.events.log import EventLog
+from scheduler.model.notice import Notice, NoticeKind
+
+EPOCH_S = 1_700_000_000.0
+
+
+class InlineLog(EventLog):
+    """Reads and writes at once: virtual time does not wait for threads."""
+
+    async def _in_turn(self, what, *arguments):  # type: ignore[no-untyped-def]
+        await trio.lowlevel.checkpoint()
+        return what(*arguments)
+
+
+class Wire:
+    """Calls between nodes, some of which can't be reached for a while."""
+
+    def __init__(self) -> None:
+        self.methods: dict[str, Callable[[str, bytes], Awaitable[bytes]]] = {}
+        self.cut: set[str] = set()
+
+
+class Calls:
+    def __init__(self, name: str, wire: Wire) -> None:
+        self.name, self._wire = name, wire
+
+    def register(self, method: str, handler: Callable[[str, bytes], Awaitable[bytes]]) -> None:
+        self._wire.methods[self.name] = handler
+
+    async def call(self, node: str, method: str, payload: bytes, timeout_s: float) -> bytes:
+        await trio.sleep(0.001)
+        with trio.move_on_after(timeout_s):
+            if node not in self._wire.cut:
+                answer = await self._wire.methods[node](self.name, payload)
+                if node not in self._wire.cut:
+                    return answer
+        raise PeerUnreachable(node, "cut off")
+
+
+class Cluster:
+    """Nodes whose clocks differ."""
+
+    def __init__(self, nursery: trio.Nursery, skews_s: dict[str, float]) -> None:
+        self.wire = Wire()
+        self.nodes = {name: self._node(name, skew_s, list(skews_s)) for name, skew_s in skews_s.items()}
+        for node in self.nodes.values():
+            nursery.start_soon(node.own.run)
+            nursery.start_soon(node.run)
+
+    def _node(self, name: str, skew_s: float, names: list[str]) -> ClusterEvents:
+        log = InlineLog(None, clock=lambda: EPOCH_S + trio.current_time() + skew_s)
+        others = [other for other in names if other != name]
+        return ClusterEvents(
+            log,
+            Calls(name, self.wire),
+            alive=lambda: [each for each in others if each not in self.wire.cut],
+            members=lambda: others,
+        )
+
+    def tell(self, node: str, text: str, key: str = "") -> None:
+        kind = NoticeKind.NODE_LOST if key else NoticeKind.TASK_ENDED
+        self.nodes[node].own.tell([Notice(kind, text, job=0 if key else 1, key=key)])
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_a_reader_who_goes_on_anywhere_gets_each_event_once(seed: int, autojump_clock: object) -> None:
+    chance = random.Random(seed)
+    told: dict[str, list[str]] = {name: [] for name in "abcd"}
+    got: dict[str, list[str]] = {name: [] for name in "abcd"}
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery, {"a": 0.0, "b": -3.0, "c": 40.0, "d": 0.1})
+
+        async def happen() -> None:
+            for number in range(300):
+                node = chance.choice("abcd")
+                told[node].append(f"{node}{number}")
+                cluster.tell(node, f"{node}{number}")
+                await trio.sleep(chance.choice([0.0, 0.01, 0.5, 2.0]))
+                if chance.random() < 0.05:
+                    cluster.wire.cut ^= {chance.choice("bcd")}
+            cluster.wire.cut.clear()
+
+        nursery.start_soon(happen)
+        after, longest = "0", 0
+        while sum(map(len, got.values())) < 300:
+            reader = cluster.nodes[chance.choice([name for name in "abcd" if name not in cluster.wire.cut])]
+            patience = chance.randint(1, 40)
+            async with aclosing(reader.follow(EventFilter(), Cursor.parse(after))) as stream:
+                async for batch in stream:
+                    for event, cursor in batch:
+                        if patience > 0:  # The connection breaks in the middle of a batch.
+                            got[event.source].append(event.notice.text)
+                            after, longest = cursor, max(longest, len(cursor))
+                            patience -= 1
+                    if patience <= 0 or sum(map(len, got.values())) >= 300:
+                        break
+        nursery.cancel_scope.cancel()
+    for node in told:
+        assert got[node] == told[node], node
+    assert longest < 80
+
+
+async def test_pages_of_any_size_have_everything_once(autojump_clock: object) -> None:
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery, {"a": 0.0, "b": 1.0})
+        for number in range(50):
+            cluster.tell("ab"[number % 3 == 0], str(number))
+            await trio.sleep(0.2)
+        for limit in (1, 7, 50, 100):
+            texts, after = [], "0"
+            while True:
+                cursor = Cursor.parse(after)
+                events, missing = await cluster.nodes["b"].page(EventFilter(), cursor, limit)
+                assert not missing
+                texts += [event.notice.text for event in events]
+                after = str(cursor)
+                if not events:
+                    break
+            assert sorted(map(int, texts)) == list(range(50))
+        last, _ = await cluster.nodes["a"].page(EventFilter(), Cursor(), 5, newest=True)
+        assert len(last) == 5
+        nursery.cancel_scope.cancel()
+
+
+async def test_what_all_nodes_see_is_told_once_also_to_who_goes_on(autojump_clock: object) -> None:
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery, {"a": 0.0, "b": 0.0, "c": 0.0})
+        for name in "abc":
+            cluster.tell(name, f"lost, says {name}", key="d 1 2 3")
+            await trio.sleep(0.3)
+        events, _ = await cluster.nodes["a"].page(EventFilter(), cursor := Cursor(), 10)
+        assert [event.notice.text for event in events] == ["lost, says a"]
+        assert await cluster.nodes["b"].page(EventFilter(), cursor, 10) == ([], [])
+        nursery.cancel_scope.cancel()
+
+
+async def test_followers_get_a_beat_when_nothing_happens_and_end_with_the_agent(autojump_clock: object) -> None:
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery, {"a": 0.0, "b": 0.0})
+        beats = 0
+        async with aclosing(cluster.nodes["a"].follow(EventFilter(), Cursor())) as stream:
+            async for batch in stream:
+                assert batch == []
+                beats += 1
+                if beats == 3:
+                    cluster.nodes["a"].finish()
+        assert beats == 3
+        nursery.cancel_scope.cancel()
+
+
+def test_a_cursor_is_one_number_while_nodes_keep_up() -> None:
+    cursor = Cursor()
+    for name in ("n1", "n2", "n3"):
+        cursor.complete(name, 1_700_000_000_000_000)
+    assert str(cursor) == "1700000000000000"
+    cursor.took("n2", 1_700_000_000_500_000)
+    assert str(cursor) == "1700000000000000.n2.500000"
+    again = Cursor.parse(str(cursor))
+    assert [again.position(name) for name in ("n1", "n2")] == [1_700_000_000_000_000, 1_700_000_000_500_000]
+    for wrong in ("", "x", "1.n1", "1.n1.2.", "1.N1.2", "-1"):
+        with pytest.raises(InvalidValue):
+            Cursor.parse(wrong)

@@ -1,0 +1,142 @@
+"""Asks a Slurm, or a lab that has its commands, what reference/ holds, and takes out of the answers what is chance.
+
+`make test-references` starts a real one and keeps what it said in reference/answers.json, with which
+tests/end_to_end/slurm/test_slurm_conformance.py compares a lab.
+
+Open OnDemand's adapter and Nextflow's wrapper come by none of the registries that tests install from. They run where
+FOFOCA_TEST_SOURCES names a folder, open to all, with checkouts of ood_core, ood_support and nextflow; what they made of
+the real Slurm is in reference/clients.json.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from tests.references import Answers, keep, read_parts, without_chance
+
+HERE = Path(__file__).with_name("reference")
+ANSWERS = HERE / "answers.json"
+TIMEOUT_S = 1200
+SOURCES = os.environ.get("FOFOCA_TEST_SOURCES", "")
+CLIENTS = {"Open OnDemand": ("ruby", "ondemand.rb"), "Nextflow": ("bash", "nextflow.sh")}
+OF_CLIENTS = HERE / "clients.json"
+CLIENT_TIMEOUT_S = 300
+
+_CHANCE = (
+    (r"\b20\d\d-\d\d-\d\dT\d\d:\d\d:\d\d", "TIME"),
+    (r"slurmstepd-n\d:", "slurmstepd:"),  # several of them share a machine there
+    (r" ON n\d ", " ON NODE "),
+    (r"\b0:[0-5]\d(?= +(\d|n\d|1-02))", "0:SS"),
+    (r"(?<=[A-Z]{4})([ .])\1+", r"\1"),  # ids have as many digits as they have
+    (r"([ .])\1+(?=[A-Z]{4})", r"\1"),
+    # More is told here, before Slurm's sentence.
+    (r"(?m)^(sbatch|srun|salloc): error: .*\n(?=\1: error: .*(failed|Invalid|allocate|node count))", ""),
+    (r"[ \t]+(?=\n|$)", ""),
+    (r"[ \t]+", " "),
+)
+
+
+def ask(before: Sequence[str], user: str, folder: Path, environment: Mapping[str, str] | None = None) -> Answers:
+    """Return the answers, by the questions; `before`: the words that run a command as `user` beside the commands."""
+    shutil.rmtree(folder, ignore_errors=True)
+    here = folder / "asked"
+    shutil.copytree(HERE, here)
+    (here / "split").mkdir()
+    scripts = read_scripts()
+    for number, (options, text) in enumerate(scripts.values(), 1):
+        (here / "split" / f"{number:03}.sh").write_text(f"{options}\n{text}")
+    subprocess.run(["chown", "-R", user, folder], check=True)
+    subprocess.run(
+        [*before, "bash", here / "ask.sh", folder, here], check=True, timeout=TIMEOUT_S, cwd="/", env=environment
+    )
+    ids = dict(re.findall(r'declare -- (\w+)="(\d+)"', (folder / "ids").read_text()))
+    plain = _Plain(folder, user, ids)
+    answers = {question: plain.of(folder / "questions" / f"{n}") for n, question in enumerate(read_questions(), 1)}
+    for number, title in enumerate(scripts, 1):
+        answers[title] = plain.of_script(folder / "scripts", number)
+    return answers
+
+
+def ask_client(name: str, before: Sequence[str], user: str, folder: Path, environment: Mapping[str, str]) -> list[str]:
+    """Return what a client of SOURCES makes of the answers, as it runs its workflow."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
+    program, workflow = CLIENTS[name]
+    shutil.copy(HERE / workflow, folder)
+    shutil.chown(folder, user)
+    line = f'echo "export FROM_PROFILE=profile" >>~/.profile; exec env -C {folder} {program} {workflow} "$0"'
+    words = [*before, "timeout", str(CLIENT_TIMEOUT_S), "sh", "-c", line, SOURCES]
+    done = subprocess.run(words, capture_output=True, text=True, check=False, cwd="/", env=environment)
+    assert done.returncode == 0, f"{name} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
+    return _Plain(folder, user, {}).of_text(done.stdout, {}).splitlines()
+
+
+def read_questions() -> list[str]:
+    lines = (HERE / "questions.txt").read_text().splitlines()
+    return [line for line in lines if not line.startswith("#")]
+
+
+def read_scripts() -> dict[str, tuple[str, str]]:
+    """Return each script by its title: the options it is submitted with, and its text."""
+    return read_parts(HERE / "scripts.txt")
+
+
+class _Plain:
+    """What an answer says to everybody: names and numbers of the day are gone."""
+
+    def __init__(self, folder: Path, user: str, ids: dict[str, str]) -> None:
+        self._texts = {str(folder): "HERE", user: "ana", user[:8]: "ana"}
+        self._numbers = {number: name.upper() for name, number in ids.items()}
+        self._numbers |= {str(pwd.getpwnam(user).pw_uid): "UID"}
+
+    def of(self, file: Path) -> str:
+        return self.of_text(file.read_text(errors="replace"), self._numbers)
+
+    def of_text(self, text: str, numbers: dict[str, str]) -> str:
+        for old, new in self._texts.items():
+            text = text.replace(old, new)
+        text = re.sub(r"(?<!\d)\d{4,}(?!\d)", lambda match: numbers.get(match[0], match[0]), text)
+        return without_chance(text, _CHANCE)
+
+    def of_script(self, folder: Path, number: int) -> str:
+        """Return its end and all files that it left, with what is in them."""
+        job = (folder / f"{number}.id").read_text().partition(";")[0].strip()
+        said = (folder / f"{number}.said").read_text() + (folder / f"{number}.state").read_text()
+        own = folder / str(number)
+        files = sorted(file for file in own.rglob("*") if file.is_file() and file.name != "job.sh")
+        parts = [f"{said}", *(f"--- {file.relative_to(own)}\n{file.read_text(errors='replace')}" for file in files)]
+        return self.of_text("\n".join(parts), {**self._numbers, job: "JOB"})
+
+
+def main() -> None:
+    """Start a real Slurm, ask it, keep what it says, and take it down."""
+    user, folder = "fofoca-a1234", Path("/tmp/fofoca-slurm-reference")
+    subprocess.run(["useradd", "--create-home", "--shell", "/bin/sh", user], check=True)
+    try:
+        up = subprocess.run([HERE / "slurm.sh", "up", folder], check=True, stdout=subprocess.PIPE, text=True)
+        config = up.stdout.split()[1]
+        environment = {**os.environ, "SLURM_CONF": config.partition("=")[2]}
+        added = ["sacctmgr", "-i", "add", "user", user, "account=users"]
+        subprocess.run(added, check=True, env=environment)
+        version = subprocess.check_output(["sinfo", "--version"], text=True, env=environment).strip()
+        before = ["runuser", "-u", user, "--", "env", "-i", config, f"HOME=/home/{user}", "PATH=/usr/bin:/bin"]
+        keep(ANSWERS, version, ask(before, user, folder / "asked"))
+        if SOURCES:
+            made = {name: ask_client(name, before, user, folder / "client", environment) for name in CLIENTS}
+            keep(OF_CLIENTS, version, made)
+        else:
+            print(f"{OF_CLIENTS.name} stays as it is: FOFOCA_TEST_SOURCES names no folder with the clients")
+    finally:
+        subprocess.run([HERE / "slurm.sh", "down", folder], check=False)
+        subprocess.run(["userdel", "--remove", user], check=False, stderr=subprocess.DEVNULL)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

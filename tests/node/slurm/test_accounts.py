@@ -1,0 +1,92 @@
+"""sshare, sacctmgr and scontrol update: accounts, users and jobs are told of and changed in Slurm's words."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+
+from node.slurm.associations import associations
+from node.slurm.commands import sacctmgr, scontrol, sreport, sshare
+from node.slurm.commands.agent_client import Agent
+from node.slurm.option_parser import OptionError
+
+SETTINGS = [
+    {"kind": "account", "name": "physics-department", "users": ["ana", "ben"], "shares": 3, "jobs_max": 9},
+    {"kind": "account", "name": "open", "users": [], "shares": 1},
+    {"kind": "user", "name": "ana", "account": "open", "shares": 2},
+    {"kind": "partition", "name": "fast"},
+]
+USAGE = [{"account": "open", "user": "ana", "charged_ms": 60_000}, {"account": "", "user": "eva", "charged_ms": 20_000}]
+
+
+@pytest.fixture(autouse=True)
+def told(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, Any]]:
+    requests: list[tuple[str, str, Any]] = []
+    job = {"id": 1001, "state": "pending", "asked": {}, "listed": []}
+    answers = {"/v1/settings": SETTINGS, "/v1/usage": USAGE, "/v1/jobs": [job]}
+    monkeypatch.setattr(Agent, "get", lambda self, path, **query: answers[path])
+    monkeypatch.setattr(Agent, "ask", lambda self, method, path, body=None: requests.append((method, path, body)))
+    monkeypatch.setattr(sshare, "own_name", lambda: "eva")
+    return requests
+
+
+def test_users_belong_to_accounts_that_name_them_and_to_their_own() -> None:
+    of_open, of_physics = [("open", ""), ("open", "ana")], ["", "ana", "ben"]
+    assert associations(SETTINGS) == [*of_open, *(("physics-department", user) for user in of_physics)]
+
+
+def test_tools_find_a_users_accounts(capsys: pytest.CaptureFixture[str]) -> None:
+    assert sacctmgr.main(["-n", "-s", "list", "user", "ana", "format=account%256"]) == 0
+    assert [line.strip() for line in capsys.readouterr().out.splitlines()] == ["open", "physics-department"]
+    assert sshare.main(["-U", "-u", "ben", "--format", "Account%256", "--noheader"]) == 0
+    assert capsys.readouterr().out.split() == ["physics-department"]
+
+
+def test_who_has_no_account_has_none_told(capsys: pytest.CaptureFixture[str]) -> None:
+    assert sshare.main(["-U", "--format", "Account%256", "--noheader"]) == 0
+    assert capsys.readouterr().out == ""
+    assert sshare.main(["-h", "-P", "-o", "account,user,rawusage,effectvusage"]) == 0
+    assert " root|eva|20|0.250000" in capsys.readouterr().out.splitlines()
+
+
+def test_a_report_tells_what_accounts_and_their_users_had(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    asked: dict[str, object] = {}
+    rows = [{"account": "open", "user": user, "core_ms": hours * 3_600_000} for user, hours in (("ana", 3), ("ben", 5))]
+
+    def usage(_: Agent, path: str, **query: object) -> list[dict[str, Any]]:
+        asked.update(query)
+        return [*rows, rows[0]]  # two days of hers
+
+    monkeypatch.setattr(Agent, "get", usage)
+    words = ["cluster", "AccountUtilizationByUser", "start=2026-12-01T12:00", "end=2026-12-03T12:00", "-t", "hours"]
+    assert sreport.main([*words, "-nP", "format=Account,Login,Used"]) == 0
+    assert capsys.readouterr().out.splitlines() == ["open||11", "open|ana|6", "open|ben|5"]
+    assert asked == {"first": "2026-12-01", "last": "2026-12-03"}
+    assert sreport.main(["user", "top", "users=ben"]) == 0
+    said = capsys.readouterr().out.splitlines()
+    assert (said[2], said[-1].split()) == (
+        "Usage reported in CPU Minutes",
+        ["fofoca", "ben", "ben", "open", "300", "0"],
+    )
+    with pytest.raises(OptionError, match="there are: cluster accountutilizationbyuser"):
+        sreport.main(["job", "sizesbyaccount"])
+
+
+def test_limits_are_set_in_slurms_words(told: list[tuple[str, str, Any]]) -> None:
+    words = ["modify", "user", "where", "name=ana", "set", "fairshare=5", "grptres=cpu=16,mem=64G", "maxjobs=-1"]
+    assert sacctmgr.main(words) == 0
+    limits = {"cpu_milli_max": 16_000, "memory_bytes_max": 64 << 30, "jobs_max": 0}
+    assert told == [("PUT", "/v1/settings/user/ana", {"account": "open", "shares": 5, **limits})]
+
+
+def test_a_waiting_job_is_changed_in_slurms_words(told: list[tuple[str, str, Any]]) -> None:
+    now_unix_s = time.time()
+    assert scontrol.main(["update", "JobId=1001", "StartTime=now", "Nice=5"]) == 0
+    assert scontrol.main(["update", "JobId=1001", "Priority=7"]) == 0
+    (_, path, first), (_, _, second) = told
+    assert (path, first["priority"], second) == ("/v1/jobs/1001", -5, {"priority": 7})
+    assert 0 <= first["queueing"]["begin_unix_s"] - now_unix_s < 60

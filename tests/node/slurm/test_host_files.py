@@ -1,0 +1,38 @@
+"""Host names that stand in files, as people save them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from node.base.errors import InvalidValue
+from node.slurm.host_files import with_hosts_of_files
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"n1\nn[3-4]\n",
+        b"n1, n[3-4]",
+        b"\xef\xbb\xbf# mine\r\nn1  # the old one\r\n\r\nn[3-4]\r\n",
+        "n1\nn[3-4]\n".encode("utf-16"),
+    ],
+    ids=["lines", "commas", "Notepad", "PowerShell"],
+)
+def test_a_files_hosts_take_its_place(content: bytes, tmp_path: Path) -> None:
+    path = tmp_path / "hosts"
+    path.write_bytes(content)
+    assert with_hosts_of_files({"nodefile": str(path), "exclude": str(path), "ntasks": "2"}) == {
+        "nodelist": "n1,n[3-4]",
+        "exclude": "n1,n[3-4]",
+        "ntasks": "2",
+    }
+
+
+def test_a_list_is_no_file_and_a_file_without_hosts_no_list(tmp_path: Path) -> None:
+    assert with_hosts_of_files({"nodelist": "n1,n2"}) == {"nodelist": "n1,n2"}
+    (tmp_path / "empty").write_text("# none\n")
+    for path, why in ((tmp_path / "empty", "it has none"), (tmp_path, "Is a directory"), ("./no", "No such file")):
+        with pytest.raises(InvalidValue, match=why):
+            with_hosts_of_files({"nodelist": str(path)})

@@ -1,0 +1,92 @@
+"""While nobody answers who knows, Slurm's commands wait, and then say so: none that may be there is said to be gone."""
+
+from __future__ import annotations
+
+import json
+import socket
+import threading
+from pathlib import Path
+
+import pytest
+
+from node.base.errors import AgentUnreachable, ApiProblem
+from node.slurm.commands import agent_client, program
+
+AWAY = ApiProblem(503, {"type": agent_client.HOME_AWAY, "detail": "node n1: it does not answer"})
+
+
+@pytest.fixture
+def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Where the agent's socket would be."""
+    monkeypatch.setenv("FOFOCA_LAB_USERS", f"none:unix://{tmp_path}/s")
+    monkeypatch.setattr(agent_client, "PATIENCE_S", 0.3)
+    monkeypatch.setattr(agent_client, "PAUSE_S", 0.01)
+    return tmp_path / "s"
+
+
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [
+        ("squeue -j 1", "slurm_load_jobs error: "),
+        ("scontrol show job 1", "slurm_load_jobs error: "),
+        ("sbatch --wrap true", "sbatch: error: Batch job submission failed: "),
+        ("scancel 1", "scancel: error: Kill job error: "),
+        ("sinfo", "slurm_load_partitions: "),
+        ("sacct -j 1", "sacct: error: "),
+    ],
+)
+@pytest.mark.usefixtures("place")
+def test_an_outage_is_told_in_slurms_words(command: str, words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    name, *arguments = command.split()
+    assert program.run(name, arguments) == 1
+    out, err = capsys.readouterr()
+    assert (out, err.startswith(f"{words}Unable to contact slurm controller (connect failure)\n")) == ("", True)
+
+
+@pytest.mark.parametrize("options", [["-h"], ["--json"]])
+def test_an_agent_that_restarts_is_waited_for(
+    place: Path, capsys: pytest.CaptureFixture[str], options: list[str]
+) -> None:
+    def serve() -> None:
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(str(place))
+            listener.listen()
+            connection, _ = listener.accept()
+            with connection:
+                connection.recv(1 << 16)
+                connection.sendall(b"HTTP/1.1 200 OK\r\nX-Fofoca-Missing: n7\r\nContent-Length: 2\r\n\r\n[]")
+
+    starts = threading.Timer(0.1, serve)
+    starts.start()
+    try:
+        assert program.run("squeue", options) == 0
+    finally:
+        starts.join()
+    out, err = capsys.readouterr()
+    assert "no answer from n7" in err, "who reads the list knows that it may lack jobs"
+    if options == ["--json"]:
+        told = json.loads(out)
+        assert (told["jobs"], told["errors"]) == ([], [])
+        assert "no answer from n7" in told["warnings"][0]["description"], "and so does a program"
+
+
+@pytest.mark.usefixtures("place")
+def test_nothing_is_done_twice() -> None:
+    """What may have been taken is not sent again, unless doing it again changes nothing."""
+    asked: list[str] = []
+
+    def ask(method: str, error: Exception) -> None:
+        def once() -> None:
+            asked.append(method)
+            raise error
+
+        agent_client.patiently(once, method)
+
+    with pytest.raises(AgentUnreachable):
+        ask("POST", AgentUnreachable("n1", "the connection broke"))
+    with pytest.raises(agent_client.OutOfReach, match="does not answer"):
+        ask("POST", AWAY)
+    assert asked == ["POST", "POST"]
+    with pytest.raises(agent_client.OutOfReach):
+        ask("DELETE", AWAY)
+    assert len(asked) > 4

@@ -1,0 +1,40 @@
+"""Scripts that make ports of their ids are warned where these ports would collide."""
+
+import re
+
+import pytest
+
+from node.slurm.job_id_ports import port_doubt
+from scheduler.model.job_id import make_job_id
+
+IDS = [make_job_id(sequence, 7) for sequence in range(1, 500)]
+
+
+@pytest.mark.parametrize(
+    ("line", "divisor"),
+    [
+        ("export MASTER_PORT=$(expr 20000 + $(echo -n $SLURM_JOBID | tail -c 4))", 10_000),
+        ('port="2${SLURM_JOB_ID: -4}"', 10_000),
+        ("PORT=$((30000 + SLURM_JOB_ID % 1000))", 1000),
+        ("torchrun --master_port $((30000 + ${SLURM_JOB_ID:-0}%20000)) train.py", 20_000),
+    ],
+)
+def test_a_port_that_many_jobs_would_share_is_told_of_with_a_remedy_that_works(line, divisor):
+    doubt = port_doubt(f"#!/bin/sh\n{line}\n")
+    assert doubt.startswith("line 2 ")
+    assert f"({len({each % divisor for each in IDS})})" in doubt
+    better = int(re.search(r"% (\d+)", doubt)[1])
+    assert len({each % better for each in IDS}) == len(IDS)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "PORT=$((10000 + SLURM_JOB_ID % 49999))",
+        "# PORT=$((SLURM_JOB_ID % 1000))",
+        "export REPORT=$((SLURM_JOB_ID % 1000))",
+        "echo port of $SLURM_JOB_ID",
+    ],
+)
+def test_other_lines_are_left_alone(line):
+    assert port_doubt(f"#!/bin/sh\n{line}\n") == ""

@@ -1,0 +1,115 @@
+"""slurm.conf, by the rules of its manual page: nodes, partitions, and what is said of the rest."""
+
+from __future__ import annotations
+
+import csv
+
+import pytest
+
+from node.base.errors import InvalidValue
+from node.slurm.slurm_conf import SlurmNodes, SlurmSite, add_associations, read_slurm_conf
+
+CONF = """\
+# a site
+ClusterName=hopper
+PriorityType=priority/multifactor
+PriorityWeightAge=1000
+PriorityWeightFairshare=2000   # twice
+PriorityDecayHalfLife=14-0
+Licenses=matlab:5,ansys
+PreemptType=preempt/partition_prio
+NodeSet=fast Nodes=gpu[1-2]
+NodeName=DEFAULT RealMemory=128000 State=UNKNOWN
+nodename=n[01-03] Sockets=2 CoresPerSocket=8 ThreadsPerCore=2
+NodeName=gpu[1-2] CPUs=8 Gres=gpu:a100:2,gpu:t4:1,shard:8 \\
+   Feature=a100,fast Weight=10
+PartitionName=DEFAULT MaxTime=2-00:00:00 State=UP
+PartitionName=batch Nodes=ALL Default=YES DefaultTime=60
+PartitionName=gpu Nodes=fast AllowAccounts=physics,chemistry PriorityTier=3 MaxTime=INFINITE
+PartitionName=old Nodes=n01 State=DRAIN
+"""
+
+
+def test_nodes_and_partitions_are_taken_over() -> None:
+    site = read_slurm_conf(CONF)
+    assert site.name == "hopper"
+    assert site.nodes == [
+        SlurmNodes(("n01", "n02", "n03"), 32, 128_000, 0, ()),
+        SlurmNodes(("gpu1", "gpu2"), 8, 128_000, 3, ("a100", "fast")),
+    ]
+    settings = {(each["kind"], each["name"]): each for each in site.settings}
+    batch, gpu, old = (settings["partition", name] for name in ("batch", "gpu", "old"))
+    assert (batch["default"], batch["time_limit_max_s"], batch["time_limit_default_s"]) == (True, 172_800, 3600)
+    assert "constraints" not in batch
+    assert (gpu["constraints"], gpu["accounts"]) == (["node in (gpu1, gpu2)"], ["physics", "chemistry"])
+    assert (gpu["tier"], gpu["default"], gpu.get("time_limit_max_s")) == (2, False, None)
+    assert (old["open"], batch["open"]) == (False, True)
+    assert [name for kind, name in settings if kind == "account"] == ["physics", "chemistry"]
+    assert [settings["licence", name]["count"] for name in ("matlab", "ansys")] == [5, 1]
+
+
+def test_a_share_is_worth_as_much_waiting_as_in_slurm() -> None:
+    """Twice the weight of an age that is full after 7 days."""
+    ranking = next(each for each in read_slurm_conf(CONF).settings if each["kind"] == "ranking")
+    assert ranking == {"kind": "ranking", "name": "default", "share_s": 14 * 86_400, "half_life_s": 14 * 86_400}
+    plain = read_slurm_conf("NodeName=n1\nPriorityType=priority/basic\n").settings
+    assert plain == [{"kind": "ranking", "name": "default", "share_s": 0}]
+
+
+def test_what_decides_and_is_not_taken_over_is_named() -> None:
+    assert read_slurm_conf(CONF).not_taken == [
+        "node gpu[1-2]: weight=10 (the order of nodes)",
+        "preempttype=preempt/partition_prio, preemptmode=OFF (preemption)",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("PartitionName=a Nodes=ALL", "NodeName="),
+        ("NodeName=n1 CPUs=many", "cpus: 'many'"),
+        ("NodeName=n1\nPartitionName=a MaxTime=soon", "maxtime: 'soon'"),
+    ],
+)
+def test_a_mistake_is_named(text: str, message: str) -> None:
+    with pytest.raises(InvalidValue) as error:
+        read_slurm_conf(text)
+    assert message in str(error.value).replace('"', "'")
+
+
+def test_included_files_count_and_nodes_that_are_alike_are_one_kind() -> None:
+    files = {
+        "nodes.conf": "NodeName=a CPUs=4 Features=ib\nInclude more.conf",
+        "more.conf": "NodeName=b CPUs=4 Features=ib",
+    }
+    text = "include nodes.conf\nInclude lost.conf\nNodeName=c\nNodeSet=near Feature=ib\nPartitionName=p Nodes=near"
+    site = read_slurm_conf(text, files.get)
+    assert [each.names for each in site.nodes] == [("a", "b"), ("c",)]
+    assert site.settings[0]["constraints"] == ["node in (a, b)"]
+    assert site.not_taken == ["include=lost.conf (a file that can't be read)"]
+    with pytest.raises(InvalidValue, match="include each other"):
+        read_slurm_conf("Include itself", lambda _path: "Include itself")
+
+
+def test_associations_have_shares_and_limits_and_the_rest_is_named() -> None:
+    lines = [
+        "Cluster|Account|User|Partition|Share|GrpTRES|MaxJobs",
+        "hopper|root|||1||",
+        "hopper|physics|||3|cpu=48,mem=1T,gres/gpu=4|",
+        "hopper|physics|ana||parent||20",
+        "hopper|physics|ana|gpu|5||20",
+        "other|biology|||1||",
+    ]
+    site = SlurmSite("hopper")
+    add_associations(site, csv.DictReader(lines, delimiter="|"))
+    assert site.settings == [
+        {"kind": "account", "name": "physics", "shares": 3, "cpu_milli_max": 48_000, "memory_bytes_max": 1 << 40},
+        {"kind": "user", "name": "ana", "account": "physics", "shares": 1},
+    ]
+    assert site.not_taken == [
+        "1 association: gres/gpu of GrpTRES",
+        "2 associations: MaxJobs",
+        "1 association: a user's further ones (a user has one share and one limit)",
+    ]
+    with pytest.raises(InvalidValue, match="Share"):
+        add_associations(site, [{"Account": "physics", "User": "", "Share": "3e0"}])

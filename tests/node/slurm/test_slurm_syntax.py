@@ -1,0 +1,183 @@
+"""Slurm's spellings, as its manual pages have them."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from node.base.errors import InvalidValue
+from node.base.notation.host_lists import compress_hosts, expand_hosts
+from node.base.notation.quantities import format_elapsed
+from node.base.notation.task_ranges import element_number, format_ranges, parse_job
+from node.slurm.directives import check_script, is_script, script_components
+from node.slurm.option_parser import OptionError
+from node.slurm.sbatch_options import SBATCH, SRUN, from_environment
+from node.slurm.syntax import format_time, parse_memory, parse_time
+from scheduler.model.job_id import make_job_id
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("10", 600), ("10:30", 630), ("1:02:03", 3723), ("2-3", 183_600), ("2-3:4", 183_840), ("2-03:04:05", 183_845),
+        ("0", 0), ("UNLIMITED", None), ("infinite", None),
+    ],
+)  # fmt: skip
+def test_a_bare_number_is_minutes_and_days_come_before_a_dash(text, seconds):
+    assert parse_time(text) == seconds
+
+
+@pytest.mark.parametrize("text", ["", "1h", "1:2:3:4", "-5", "1-", "x", "1.5", "٣"])
+def test_what_is_no_time_is_named(text):
+    with pytest.raises(InvalidValue, match="time"):
+        parse_time(text)
+
+
+def test_times_are_written_as_squeue_and_sacct_do():
+    assert [format_time(each) for each in (3, 303, 3600, 183_845, None)] == [
+        "0:03", "5:03", "1:00:00", "2-03:04:05", "UNLIMITED",
+    ]  # fmt: skip
+    assert [format_elapsed(each) for each in (3.9, 183_845)] == ["00:00:03", "2-03:04:05"]
+
+
+def test_memory_counts_in_megabytes():
+    assert [parse_memory(each) for each in ("100", "100M", "2G", "64k", "1T", "2GB", "0")] == [
+        100 << 20, 100 << 20, 2 << 30, 64 << 10, 1 << 40, 2 << 30, 0,
+    ]  # fmt: skip
+    with pytest.raises(InvalidValue):
+        parse_memory("lots")
+
+
+def test_host_lists_expand_and_shrink():
+    assert expand_hosts("n[1-3,7],login") == ["n1", "n2", "n3", "n7", "login"]
+    assert expand_hosts("r[1-2]n[08-10]") == [f"r{rack}n{node}" for rack in (1, 2) for node in ("08", "09", "10")]
+    assert compress_hosts(["n3", "n1", "n2", "n7", "login"]) == "login,n[1-3,7]"
+    assert compress_hosts(["n1"]) == "n1"
+    assert compress_hosts(["n09", "n10", "n08"]) == "n10,n[08-09]"
+    assert compress_hosts([]) == ""
+
+
+@pytest.mark.parametrize("text", ["n[1-3", "n[]", "n[3-1]", "n[1-999999999]", "n1]", "a b", "n[1-x]"])
+def test_what_is_no_host_list_is_named(text):
+    with pytest.raises(InvalidValue, match="nodelist"):
+        expand_hosts(text)
+
+
+def test_any_host_list_means_the_same_after_shrinking():
+    draw = random.Random(7)
+    for _ in range(300):
+        hosts = {
+            f"{draw.choice('ab')}{draw.choice(('', '0'))}{draw.randrange(1, 30)}" for _ in range(draw.randrange(20))
+        }
+        assert set(expand_hosts(compress_hosts(hosts))) == hosts
+
+
+def test_tasks_of_arrays_are_named_in_slurms_ways_and_ours():
+    assert parse_job("7") == (7, ())
+    assert parse_job("7_3") == parse_job("7.3") == (7, ((3, 3),))
+    assert parse_job("7_[0-3,5,9-10%2]") == (7, ((0, 3), (5, 5), (9, 10)))
+    assert format_ranges(((1, 3), (5, 5))) == "1-3,5"
+    for wrong in ("", "x", "7_", "7_[3", "7_[5-1]", "-7"):
+        with pytest.raises(InvalidValue):
+            parse_job(wrong)
+
+
+def test_elements_of_arrays_have_numbers_of_their_own():
+    numbers = {element_number(job, index) for job in (3001, 4001) for index in (0, 1, 9_999_999)}
+    assert len(numbers) == 6
+    assert parse_job(str(element_number(3001, 42))) == (3001, ((42, 42),))
+    assert parse_job(str(element_number(10**11 - 1, 7))) == (10**11 - 1, ((7, 7),))
+    assert element_number(3001, 10**7) == element_number(3001, 2**31 - 1) == 3001
+    assert element_number(10**11 - 1, 10**7 - 1) < 2**63
+    for job in (make_job_id(1, 1000), make_job_id(69_000_000, 9999)):
+        assert parse_job(str(element_number(job, 42))) == (job, ((42, 42),))
+        assert element_number(10**11 - 1, 10**7 - 1) < element_number(job, 10**7 - 1) < 2**63
+
+
+def test_options_are_read_as_getopt_reads_them():
+    parsed = SBATCH.parse(
+        ["-n4", "-N", "2", "--mem=1G", "--time", "5", "-HQ", "--exclusive", "--part=x", "a.sh", "-n", "9"]
+    )
+    assert parsed.values == {
+        "ntasks": "4", "nodes": "2", "mem": "1G", "time": "5", "hold": "", "quiet": "", "exclusive": "",
+        "partition": "x",
+    }  # fmt: skip
+    assert parsed.words == ["a.sh", "-n", "9"]
+    assert SRUN.parse(["--mpi=pmi2", "--", "-x"]).words == ["-x"]
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["--nonsense"], "unrecognized option '--nonsense'"),
+        (["--mem"], "option '--mem' requires an argument"),
+        (["--gpu=1"], "ambiguous"),
+        (["--hold=1"], "doesn't allow an argument"),
+        (["-@"], "invalid option -- '@'"),
+    ],
+)
+def test_what_is_no_option_is_named(words, said):
+    with pytest.raises(OptionError, match=said):
+        SBATCH.parse(words)
+
+
+def test_directives_end_at_the_first_command():
+    script = (
+        "#!/bin/bash -l\n\n#SBATCH --job-name='two words'\n#SBATCH -n 4   # four\n# no directive\n##SBATCH -N 9\n"
+        "#SBATCHX -N 8\n#SBATCH\t--time=5\necho\n#SBATCH -N 7\n"
+    )
+    assert [each.values for each in script_components(script)] == [
+        {"job-name": "two words", "ntasks": "4", "time": "5"}
+    ]
+    with pytest.raises(OptionError, match="line 2"):
+        script_components("#!/bin/sh\n#SBATCH --comment='open\n")
+
+
+def test_a_word_among_the_directives_that_is_no_option_is_named():
+    (only,) = script_components("#!/bin/sh\n#SBATCH -n 4\n")
+    assert only.values == {"ntasks": "4"}
+    with pytest.raises(OptionError, match="Invalid directive found in batch script: more"):
+        script_components("#!/bin/sh\n#SBATCH -n 4 more\n#SBATCH -n 2\n")
+
+
+def test_hetjob_stands_between_components():
+    components = script_components("#!/bin/sh\n#SBATCH -n 4 -J hetjob\n#SBATCH hetjob\n#SBATCH -N 2\n")
+    assert [each.values for each in components] == [{"ntasks": "4", "job-name": "hetjob"}, {"nodes": "2"}]
+
+
+def test_scripts_that_cannot_run_are_refused_as_sbatch_does():
+    wrong = {
+        b"": "empty",
+        b"echo\n": "#!",
+        b"#!/bin/sh\r\n": "DOS",
+        b"#!/bin/sh\recho\r": "Mac",
+        b"#!/bin/sh\n\0": "NUL",
+    }
+    for content, said in wrong.items():
+        with pytest.raises(OptionError, match=said):
+            check_script(content)
+
+
+@pytest.mark.parametrize(
+    ("encoding", "said"),
+    [
+        ("utf-8-sig", "begins with a byte order mark"),
+        ("utf-16", "is text in UTF-16"),
+        ("cp1252", "line 2: 'Größe' is not UTF-8"),
+    ],
+)
+def test_scripts_that_an_editor_saved_in_another_encoding_are_known_and_told(encoding, said):
+    content = "#!/bin/sh\n# Größe\n".encode(encoding)
+    assert is_script(content)
+    with pytest.raises(OptionError, match=said):
+        check_script(content)
+
+
+def test_variables_set_options():
+    environment = {"SBATCH_PARTITION": "long", "SBATCH_TIMELIMIT": "9", "SBATCH_NOTHING": "", "PARTITION": "x"}
+    assert from_environment("SBATCH", SBATCH, environment) == {"partition": "long", "time": "9"}
+
+
+def test_a_directive_may_follow_without_a_blank() -> None:
+    assert script_components("#!/bin/sh\n#SBATCH--mem=64G\n#SBATCH-n2\n")[0].values == {"mem": "64G", "ntasks": "2"}

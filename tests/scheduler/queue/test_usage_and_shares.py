@@ -1,0 +1,307 @@
+"""Accounting adds up, ranks are bounded, and who used much of late is served later."""
+
+from __future__ import annotations
+
+import random
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from scheduler.core.records import JOBS, USAGE
+from scheduler.home.usage import DAY_S, UsageTotals
+from scheduler.model.config import SchedulerConfig
+from scheduler.model.events import ResourcesMeasured, SetSetting, SubmitJob
+from scheduler.model.job import JobSpec
+from scheduler.model.messages import Ended, PendingJob
+from scheduler.model.resources import Resources
+from scheduler.model.settings import Account, Ranking
+from scheduler.model.spec.queueing import Queueing
+from scheduler.model.spec.script import Script
+from scheduler.model.spec.user import HOST
+from scheduler.model.task import Result
+from scheduler.queue import fair_share, waitlist
+from scheduler.queue.fair_share import MANY, SLICE, FairShare
+from scheduler.queue.rank import Rank, rank
+from scheduler.settings.store import ClusterSettings
+from sim.faults.plan import draw_plan
+from sim.faults.world import World
+from tests.scheduler.home.test_home_properties import Dispatcher
+from tests.scheduler.parts import shared_by
+from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
+
+jobs = st.tuples(st.integers(-5, 5), st.floats(0, 1e6), st.floats(0, 1))
+weights = st.builds(Ranking, priority_s=st.floats(0, 1e5), share_s=st.floats(0, 1e6))
+
+
+@given(jobs, jobs, weights)
+def test_a_job_is_never_overtaken_by_one_later_than_priority_and_share_are_worth(
+    mine: tuple[int, float, float], other: tuple[int, float, float], by: Ranking
+) -> None:
+    worth_s = (other[0] - mine[0]) * by.priority_s + (other[2] - mine[2]) * by.share_s
+    if other[1] > mine[1] + worth_s + 1:
+        assert rank(mine[0], mine[1], 1, mine[2], by) < rank(other[0], other[1], 2, other[2], by)
+
+
+@given(jobs, jobs, weights, st.floats(-1e6, 1e6))
+def test_two_observers_with_different_clocks_sort_alike(
+    first: tuple[int, float, float], second: tuple[int, float, float], by: Ranking, offset_s: float
+) -> None:
+    def order(shift_s: float) -> float:
+        one, two = (rank(each[0], each[1] + shift_s, 0, each[2], by) for each in (first, second))
+        return one.score - two.score
+
+    assert order(0.0) == pytest.approx(order(offset_s), abs=1e-3)
+
+
+charges = st.lists(
+    st.tuples(st.sampled_from(("", "a", "b")), st.sampled_from(("ana", "ben")), st.floats(0, 1e6)), max_size=8
+)
+
+
+@given(charges)
+def test_factors_are_between_0_and_1_and_1_for_who_used_nothing(charged: list[tuple[str, str, float]]) -> None:
+    shares = FairShare(ClusterSettings())
+    shares.on_usage_charges("n1", tuple(charged))
+    for account in ("", "a", "b", "c"):
+        for user in ("ana", "ben", "eve"):
+            assert 0 < shares.factor(account, user) <= 1
+    assert shares.factor("c", "ana") == 1
+
+
+@given(charges, st.integers(0, 7))
+def test_it_does_not_matter_at_which_home_something_was_used(charged: list[tuple[str, str, float]], cut: int) -> None:
+    together, apart = FairShare(ClusterSettings()), FairShare(ClusterSettings())
+    together.on_usage_charges("n1", tuple(charged))
+    apart.on_usage_charges("n1", tuple(charged[:cut]))
+    apart.on_usage_charges("n2", tuple(charged[cut:]))
+    for account in ("", "a", "b"):
+        for user in ("ana", "ben"):
+            assert together.factor(account, user) == pytest.approx(apart.factor(account, user))
+
+
+def test_more_shares_bear_more_use() -> None:
+    settings = ClusterSettings()
+    shares = FairShare(settings)
+    shares.on_usage_charges("n1", (("a", "ana", 100.0), ("b", "ben", 100.0)))
+    assert shares.factor("a", "ana") == shares.factor("b", "ben")
+    settings.merge([settings.new_entry("account/a", Account(shares=3), 1, 0.0)], 0.0)
+    shares.on_settings()
+    assert shares.factor("a", "ana") > shares.factor("b", "ben")
+
+
+def test_only_jobs_of_whom_the_factor_moved_are_ranked_anew_and_never_all_at_once() -> None:
+    settings = ClusterSettings()
+    shares = FairShare(settings)
+    for job in range(500):
+        shares.enter("a", "ana", job)
+        shares.enter("b", "ben", 500 + job)
+    shares.on_usage_charges("n1", (("a", "ana", 100.0),))
+    ranked: list[int] = []
+    while shares.stale:
+        ranked += (some := shares.next_stale())
+        assert 0 < len(some) <= SLICE
+    assert sorted(ranked) == list(range(500))
+    shares.on_usage_charges("n1", (("a", "ana", 100.1),))
+    shares.on_settings()
+    assert not shares.stale
+    settings.merge([settings.new_entry("ranking/default", Ranking(share_s=1.0), 1, 0.0)], 0.0)
+    shares.on_settings()
+    for job in range(999):
+        shares.leave(*(("a", "ana") if job < 500 else ("b", "ben")), job)
+    assert shares.next_stale() == [999]
+    assert not shares.stale
+
+
+def test_where_one_owner_has_very_many_waiting_the_others_are_ranked_anew() -> None:
+    shares = FairShare(ClusterSettings())
+    for job in range(MANY):
+        shares.enter("a", "ana", job)
+    shares.on_usage_charges("n1", (("a", "ana", 100.0),))
+    assert not shares.stale
+    shares.enter("b", "ben", MANY)
+    shares.on_usage_charges("n2", (("b", "ben", 1000.0),))
+    assert shares.next_stale() == [MANY]
+    assert not shares.stale
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_order_is_that_of_the_factors_whoever_is_ranked_anew(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fair_share, "MANY", seed % 5 * 10)
+    monkeypatch.setattr(fair_share, "SLICE", 7)
+    for module in (fair_share, waitlist):
+        monkeypatch.setattr(module, "RERANK_THRESHOLD", 0.0)
+    rng, settings = random.Random(seed), ClusterSettings()
+    line = waitlist.Waitlist(shared_by(SchedulerConfig(), settings=settings), lambda _: True)
+    owners, version = [("a", "ana"), ("a", "eve"), ("b", "ben")], 0
+    for step in range(300):
+        account, user = rng.choices(owners, (6, 2, 1))[0]
+        job, since_s = rng.randrange(1, 100), rng.uniform(0, 1e5)
+        match rng.randrange(8):
+            case 0:
+                known = rng.sample(owners, rng.randrange(4))
+                charges = tuple((*each, rng.choice((0.0, rng.uniform(0, 1e4)))) for each in known)
+                line.shares.on_usage_charges(f"n{rng.randrange(3)}", charges)
+            case 1:
+                line.remove(job)
+            case 2:
+                version += 1
+                account_setting = Account(shares=rng.randrange(1, 5))
+                settings.merge([settings.new_entry(f"account/{account}", account_setting, version, 0.0)], 0.0)
+                line.shares.on_settings()
+            case 3:
+                line.rerank_batch()
+            case _ if job not in line.entries:
+                pending = PendingJob(
+                    job, 1, step, 1, 0, 0, rng.randrange(3), since_s, 0.0, Resources(1, 1), owner=user, account=account
+                )
+                line.enter(0.0, "n1", pending, 1)
+    while line.shares.stale:
+        line.rerank_batch()
+
+    def by_factor(job: int) -> Rank:
+        known = line.entries[job]
+        factor = line.shares.factor(known.pending.account, known.pending.owner)
+        return rank(known.pending.priority, known.queued.rank.since_s, job, factor)
+
+    assert list(line.queue.jobs()) == sorted(line.entries, key=by_factor)
+
+
+def test_a_very_long_line_is_ranked_anew_without_keeping_anybody_waiting() -> None:
+    """The leader goes on serving meanwhile, and comes to the end of it."""
+    cluster = Cluster(run_mean_s=20.0)
+    jobs = [cluster.submit("n2") for _ in range(3 * SLICE)]
+    cluster.run(120)
+    leader = next(each for each in map(cluster.agent, ("n1", "n2", "n3")) if each.parts.leader.leading).parts.leader
+    assert not leader.waitlist.shares.stale
+    factor = leader.waitlist.shares.factor("", "user")
+    assert factor < 1
+    assert leader.waitlist.waiting > SLICE
+    for job, entry in leader.waitlist.in_order():
+        assert job in jobs
+        assert entry.queued.rank.score == pytest.approx(
+            leader.waitlist._rank(entry.pending, entry.queued.rank.since_s).score, abs=40
+        )
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_what_homes_count_by_day_and_by_job_is_the_same_whatever_goes_wrong(seed: int) -> None:
+    drawn = draw_plan(seed, nodes=4, homes=2, jobs=12)
+    world = World(drawn)
+    world.run()
+    for host in world.hosts.values():
+        if host.agent is None or drawn.features.short_history:
+            continue
+        by_day = sum((each.used for each in host.agent.usage()), UsageTotals())
+        by_job = sum((each.used for each in host.agent.usage_of_jobs()), UsageTotals())
+        assert by_day == by_job, f"seed {seed}, {host.name}"
+        assert by_day.succeeded <= by_day.attempts
+        done = {job.id: job.counts for job in host.agent.jobs()}
+        for each in host.agent.usage_of_jobs():
+            succeeded = next(count for state, count in done[each.job].items() if state.value == "succeeded")
+            assert each.used.succeeded == succeeded, f"seed {seed}, job {each.job}"
+
+
+def test_a_run_is_counted_with_what_it_reserved_and_survives_a_restart() -> None:
+    cluster = Cluster(run_mean_s=20.0)
+    cluster.submit("n2", msgspec.structs.replace(SPEC, request=Resources(500, 64 * MIB)))
+    cluster.run(200)
+    (row,) = cluster.agent("n2").usage()
+    assert (row.user, row.account, row.used.attempts, row.used.succeeded) == ("user", "", 1, 1)
+    assert row.used.core_ms == pytest.approx(row.used.run_ms / 2, abs=1)
+    assert row.used.run_ms > 1000
+    cluster.world.hosts["n2"].crash()
+    cluster.world.hosts["n2"].start()
+    cluster.run(1)
+    assert cluster.agent("n2").usage() == [row]
+
+
+def test_what_was_used_long_ago_weighs_less() -> None:
+    cluster = Cluster(run_mean_s=20.0)
+    cluster.submit("n2")
+    cluster.run(200)
+    usage = cluster.agent("n2").parts.home.usage
+    now = cluster.world.hosts["n2"].clock()
+    (fresh,) = usage.charges_s(now, 7 * DAY_S).values()
+    (old,) = usage.charges_s(now + 14 * DAY_S, 7 * DAY_S).values()
+    assert old == pytest.approx(fresh / 4, rel=0.1)
+
+
+def test_who_used_less_is_served_first_though_they_came_later() -> None:
+    cluster = Cluster(nodes=2, run_mean_s=40.0, usage_interval_s=5.0)
+    whole = msgspec.structs.replace(SPEC, request=Resources(1000, 64 * MIB))
+    submitted: list[tuple[str, int]] = []
+
+    def submit(owner: str, spec: JobSpec) -> None:
+        host = cluster.world.hosts["n2"]
+        host.ask(SubmitJob(owner, spec, host.unix()), lambda job: submitted.append((owner, int(str(job)))))
+        cluster.run(0.2)
+
+    for owner in ("greedy",) * 4:
+        submit(owner, whole)
+    cluster.run(100)
+    assert cluster.agent("n2").usage()
+    for owner in ("greedy", "greedy", "greedy", "greedy", "modest"):
+        submit(owner, whole)
+    cluster.run(10)
+    line = [each.job for each in cluster.agent("n1").waiting()]
+    modest = submitted[-1][1]
+    assert line[0] == modest
+    host = cluster.world.hosts["n2"]
+    host.ask(SetSetting("ranking/default", Ranking(share_s=0), host.unix()), lambda _: None)
+    cluster.run(2)
+    assert [each.job for each in cluster.agent("n1").waiting()][-1] == modest
+
+
+def test_a_made_up_account_is_shown_and_begins_no_new_share_until_an_operator_sets_it() -> None:
+    cluster = Cluster(nodes=2, run_mean_s=40.0, usage_interval_s=5.0)
+    whole = msgspec.structs.replace(SPEC, request=Resources(1000, 64 * MIB), script=Script())
+    host, jobs = cluster.world.hosts["n2"], list[int]()
+    for each in cluster.world.hosts.values():
+        labels = (*each.labels, (HOST, "scripts"))
+        each.post(ResourcesMeasured(each.capacity, each.capacity, Resources(), labels))
+    cluster.run(5)
+
+    def submit(owner: str, account: str) -> None:
+        spec = msgspec.structs.replace(whole, queueing=Queueing(account=account))
+        host.ask(SubmitJob(owner, spec, host.unix()), lambda job: jobs.append(int(str(job))))
+        cluster.run(0.2)
+
+    for _ in range(4):
+        submit("greedy", "x0")
+    cluster.run(100)
+    assert {(row.account, row.user) for row in cluster.agent("n2").usage()} == {("x0", "greedy")}
+    for owner, account in (("greedy", ""), ("greedy", ""), ("greedy", ""), ("greedy", "x1"), ("modest", "")):
+        submit(owner, account)
+    cluster.run(10)
+    assert {each.account for each in cluster.agent("n1").waiting()} == {""}
+    line = [each.job for each in cluster.agent("n1").waiting()]
+    assert (line[0], line[-1]) == (jobs[-1], jobs[-2])
+    host.ask(SetSetting("account/x1", Account(), host.unix()), lambda _: None)
+    cluster.run(10)
+    assert {each.job: each.account for each in cluster.agent("n1").waiting()}[jobs[-2]] == "x1"
+
+
+def test_counters_of_a_job_that_a_repaired_ledger_has_lost_go_as_well_and_its_days_stay() -> None:
+    home = Dispatcher()
+    lost, kept = home.submit(), home.submit()
+    for node, id_ in home.asked():
+        home.hear(node, Ended(id_, Result(exit_code=0, started_unix_s=1.0, ended_unix_s=2.0)))
+    days = home.machine.usage()
+    del home.disk[JOBS][str(lost)]
+    home.boot()
+    assert [each.job for each in home.machine.usage_of_jobs()] == [kept]
+    assert home.machine.usage() == days
+    assert f"job/{lost}" not in home.disk[USAGE]
+
+
+def test_who_has_a_node_for_himself_is_charged_with_all_of_it() -> None:
+    cluster = Cluster(run_mean_s=20.0)
+    asked = msgspec.structs.replace(SPEC, request=Resources(100, 64 * MIB))
+    cluster.submit("n2", msgspec.structs.replace(asked, queueing=Queueing(exclusive=True)))
+    cluster.run(200)
+    (row,) = cluster.agent("n2").usage()
+    cores = next(node.report.allocatable.cpu_milli for node in cluster.agent("n2").nodes()) / 1000
+    assert cores > 0.1
+    assert row.used.core_ms == pytest.approx(row.used.run_ms * cores, rel=0.01)
