@@ -18,4 +18,4 @@ OPENB = FOLDER / "openb"
 def need(trace: Path) -> None:
     """End with a word about where it is to be had, if it is not there."""
     if not trace.exists():
-        sys.exit(f"no {trace}\n{__doc__}")
+        sys.exit(f"Trace {trace} not found.\n{__doc__}")

@@ -144,7 +144,7 @@ class AntiEntropy:
         core = self._core
         count = len(frame.buckets)
         if count & (count - 1):
-            raise BadPacket("malformed", f"{count} buckets are no power of two")
+            raise BadPacket("malformed", f"bucket count {count} is not a power of two")
         own = core.buckets.fold(count)
         differing = {index for index in range(count) if own[index] != frame.buckets[index]}
         reply = wire.Differences(
@@ -178,7 +178,7 @@ class AntiEntropy:
         sync.name = frame.me.name
         self._judge.hear(frame.me, frame.me.name)
         if frame.count & (frame.count - 1):
-            raise BadPacket("malformed", f"{frame.count} buckets are no power of two")
+            raise BadPacket("malformed", f"bucket count {frame.count} is not a power of two")
         theirs = dict(frame.members)
         mine = dict(core.buckets.members(frame.count, set(frame.buckets)))
         differing = [number for number, digest in mine.items() if theirs.get(number) != digest]

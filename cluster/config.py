@@ -30,7 +30,9 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 def check_name(name: str) -> str:
     """Return the node name if it is one: letters, digits, dot, underscore, hyphen. Errors: InvalidConfig."""
     if not _NAME.fullmatch(name):
-        raise InvalidConfig("name", name, "use 1 to 64 letters, digits, '.', '_' or '-', a letter or digit first")
+        raise InvalidConfig(
+            "name", name, "Use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit."
+        )
     return name
 
 
@@ -108,30 +110,40 @@ class GossipConfig:
         for field in fields(self):
             value = getattr(self, field.name)
             if isinstance(value, float) and not (math.isfinite(value) and value >= 0):
-                raise InvalidConfig(field.name, value, "give a finite number, 0 or more")
+                raise InvalidConfig(field.name, value, "The value must be a finite number that is not negative.")
             if isinstance(value, int) and not 0 <= value <= 1000:
-                raise InvalidConfig(field.name, value, "give 0 to 1000")
+                raise InvalidConfig(field.name, value, "The value must be between 0 and 1000.")
         for name in ("probe_interval_s", "probe_timeout_s", "suspicion_min_s", "spread_interval_s", "sync_interval_s"):
             if getattr(self, name) < 0.01:
-                raise InvalidConfig(name, getattr(self, name), "give at least 0.01 s")
+                raise InvalidConfig(name, getattr(self, name), "The value must be at least 0.01 s.")
         for name in ("spread_fanout", "retransmit_factor", "brief_sends", "protocol_min"):
             if getattr(self, name) < 1:
-                raise InvalidConfig(name, getattr(self, name), "give at least 1")
+                raise InvalidConfig(name, getattr(self, name), "The value must be at least 1.")
         self._check_relations()
 
     def _check_relations(self) -> None:
         if not 2 * self.probe_timeout_s <= self.probe_interval_s:
-            raise InvalidConfig("probe_timeout_s", self.probe_timeout_s, "give at most half of probe_interval_s")
+            raise InvalidConfig(
+                "probe_timeout_s", self.probe_timeout_s, "The value must be at most half of probe_interval_s."
+            )
         if self.suspicion_min_s < self.probe_interval_s:
-            raise InvalidConfig("suspicion_min_s", self.suspicion_min_s, "give at least probe_interval_s")
+            raise InvalidConfig("suspicion_min_s", self.suspicion_min_s, "The value must be at least probe_interval_s.")
         if self.suspicion_max_factor < 1 or self.silent_factor < 1:
-            raise InvalidConfig("suspicion_max_factor", self.suspicion_max_factor, "factors are at least 1")
+            raise InvalidConfig(
+                "suspicion_max_factor",
+                self.suspicion_max_factor,
+                "Both suspicion_max_factor and silent_factor must be at least 1.",
+            )
         if self.rejoin_min_s > self.rejoin_max_s:
-            raise InvalidConfig("rejoin_min_s", self.rejoin_min_s, "give at most rejoin_max_s")
+            raise InvalidConfig("rejoin_min_s", self.rejoin_min_s, "The value must be at most rejoin_max_s.")
         if self.forward_jitter_s > self.spread_interval_s or self.forward_again_s > self.spread_interval_s:
-            raise InvalidConfig("forward_jitter_s", self.forward_jitter_s, "give at most spread_interval_s")
+            raise InvalidConfig(
+                "forward_jitter_s",
+                self.forward_jitter_s,
+                "Both forward_jitter_s and forward_again_s must be at most spread_interval_s.",
+            )
         if not self.protocol_min <= self.protocol_max <= 15:
-            raise InvalidConfig("protocol_max", self.protocol_max, "give protocol_min to 15")
+            raise InvalidConfig("protocol_max", self.protocol_max, "The value must be between protocol_min and 15.")
 
     @classmethod
     def memberlist_like(cls) -> GossipConfig:

@@ -52,7 +52,7 @@ def derive_key(cluster_key: bytes, purpose: str) -> bytes:
     Errors: InvalidKey. Source: HKDF-SHA256 with a fixed salt, one block.
     """
     if len(cluster_key) != KEY_BYTES:
-        raise InvalidKey(f"cluster key: {len(cluster_key)} bytes are not valid; give {KEY_BYTES}")
+        raise InvalidKey(f"The cluster key has {len(cluster_key)} bytes, but must have {KEY_BYTES}.")
     pseudo_random = hmac.digest(b"fofoca cluster key", cluster_key, hashlib.sha256)
     return hmac.digest(pseudo_random, purpose.encode() + b"\x01", hashlib.sha256)
 
@@ -74,9 +74,13 @@ class KeyRing:
         key_id = derive_key(cluster_key, "key id")[:KEY_ID_BYTES]
         present = self._keys.get(key_id)
         if present is not None and not hmac.compare_digest(present, cluster_key):
-            raise InvalidKey(f"cluster key: its id {key_id.hex()} is taken by another key; make a new key")
+            raise InvalidKey(
+                f"Cannot add the cluster key: another key has the same ID {key_id.hex()}. Generate a new key."
+            )
         if present is None and len(self._keys) >= KEYS_MAX:
-            raise InvalidKey(f"key ring: {KEYS_MAX} keys are the most it holds; remove one first")
+            raise InvalidKey(
+                f"Cannot add the cluster key: the key ring holds at most {KEYS_MAX} keys. Remove one first."
+            )
         self._keys[key_id] = cluster_key
         return key_id.hex()
 
@@ -88,7 +92,7 @@ class KeyRing:
         """Forget a key; the primary one can't be removed."""
         raw_id = self._find(key_id)
         if raw_id == self.primary:
-            raise InvalidKey(f"key {key_id}: seals at present; use another one first")
+            raise InvalidKey(f"Cannot remove key {key_id}: it is the primary key. Switch to another key first.")
         del self._keys[raw_id]
         self._ciphers = OrderedDict((name, cipher) for name, cipher in self._ciphers.items() if name[0] != raw_id)
 
@@ -136,7 +140,7 @@ class KeyRing:
             raw_id = b""
         if raw_id not in self._keys:
             known = ", ".join(key.hex() for key in self._keys)
-            raise InvalidKey(f"key id: {key_id!r} is not on the ring; known are {known}")
+            raise InvalidKey(f"Key {key_id!r} is not in the key ring. The available keys are {known}.")
         return raw_id
 
 
@@ -145,7 +149,7 @@ class Sealer:
 
     def __init__(self, key_ring: KeyRing | None, session: bytes, purpose: str) -> None:
         if len(session) != SESSION_BYTES:
-            raise InvalidKey(f"session: {len(session)} bytes are not valid; give {SESSION_BYTES}")
+            raise InvalidKey(f"The session ID has {len(session)} bytes, but must have {SESSION_BYTES}.")
         self._ring = key_ring
         self._session = session
         self._purpose = purpose
@@ -158,7 +162,7 @@ class Sealer:
         """
         self._counter += 1
         if self._counter > _COUNTER_MAX:
-            raise InvalidKey("session: its counter is used up; restart the agent to draw a new one")
+            raise InvalidKey("The session's packet counter is exhausted. Restart the agent to begin a new session.")
         counter = self._counter.to_bytes(COUNTER_BYTES, "big")
         ring = self._ring
         if ring is None:
@@ -202,7 +206,7 @@ class Opener:
             try:
                 data = cipher.decrypt(_NONCE_PADDING + counter_bytes, data, packet[:HEADER_BYTES] + context)
             except InvalidTag:
-                raise BadPacket("forged", "the seal is broken") from None
+                raise BadPacket("forged", "authentication failed") from None
             if known is None:
                 self._ring.keep(key_id, session, self._purpose, cipher)
         self._remember(session, window, counter)
@@ -248,7 +252,7 @@ class BodySealer:
     ) -> None:
         name = sender.encode()
         if not 0 < len(name) < 256:
-            raise InvalidKey(f"sender: {sender!r} is not valid; give a name of 1 to 255 bytes")
+            raise InvalidKey(f"sender: {sender!r} is not valid. Use a name of 1 to 255 bytes.")
         self._prefix = bytes([len(name)]) + name
         self._clock = clock
         self._lifetime_s = lifetime_s
@@ -270,13 +274,13 @@ class BodySealer:
         age_s = self._clock() - int.from_bytes(data[:8], "big") / 1000
         if abs(age_s) > self._lifetime_s:
             raise BadPacket(
-                "expired", f"sealed {age_s:.0f} s ago by its clock, at most {self._lifetime_s:.0f} s are fine"
+                "expired", f"sent {age_s:.0f} s ago by the sender's clock; the limit is {self._lifetime_s:.0f} s"
             )
         end = 9 + data[8]
         try:
             return data[9:end].decode(), data[end:]
         except UnicodeDecodeError:
-            raise BadPacket("malformed", "the sender's name is no text") from None
+            raise BadPacket("malformed", "the sender's name is not valid UTF-8") from None
 
     @staticmethod
     def nonce_of(sealed: bytes) -> bytes:

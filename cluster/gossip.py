@@ -51,7 +51,7 @@ class Gossip:
     ) -> None:
         check_name(identity.name)
         if identity.boot_epoch < 0 or identity.incarnation < 0:
-            raise InvalidConfig("identity", identity, "give a boot epoch and an incarnation of 0 or more")
+            raise InvalidConfig("identity", identity, "The boot epoch and the incarnation must not be negative.")
         self._core = Core(config, identity, key_ring, rng)
         self._prober = Prober(self._core)
         self._judge = MemberStateMachine(self._core, self._prober.check_soon)
@@ -65,7 +65,7 @@ class Gossip:
     def start(self, now: float) -> list[Effect]:
         """Begin to probe and to join. Errors: NotRunning when started before."""
         if self._started:
-            raise NotRunning("this gossip machine was started before; make a new one")
+            raise NotRunning("This gossip state machine has already been started. Create a new one.")
         self._started = True
         core = self._core
         core.now_s = now
@@ -136,7 +136,7 @@ class Gossip:
             return wire.Ack(frame.sequence) if frame.target == self._core.short_id else None
         if isinstance(frame, wire.Compare | wire.Exchange):
             return self._repair.answer(frame)
-        raise BadPacket("malformed", "a reply came as a request")
+        raise BadPacket("malformed", "received a reply instead of a request")
 
     def handle_reply(self, now: float, stream_id: int, data: bytes) -> list[Effect]:
         """Take in the reply frame of a stream this node opened."""
@@ -283,7 +283,7 @@ class Gossip:
 
     def _enter(self, now: float) -> None:
         if not self._started:
-            raise NotRunning("call start() first")
+            raise NotRunning("The gossip state machine is not running. Call `start()` first.")
         core = self._core
         now_s = now - self._stalled_s
         due_s = core.timers.next_s()
@@ -306,7 +306,7 @@ class Gossip:
         version, session, content = opener.open(data, context)
         config = self._core.config
         if not config.protocol_min <= version <= config.protocol_max:
-            raise BadPacket("version", f"{version}; this node speaks {config.protocol_min} to {config.protocol_max}")
+            raise BadPacket("version", f"{version}; this node supports {config.protocol_min} to {config.protocol_max}")
         return session, content
 
     def _take(self) -> list[Effect]:

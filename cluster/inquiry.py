@@ -36,7 +36,7 @@ class Inquiry:
         """Return what the member knows, None for nothing. BadPacket for what is no answer to this question."""
         frame = self._open(question, reply)
         if not isinstance(frame, wire.Records):
-            raise BadPacket("malformed", "another answer than to an inquiry")
+            raise BadPacket("malformed", "unexpected type of reply to an inquiry")
         return next((record for record in frame.records if record.alive.name == name), None)
 
     def is_it(self, question: bytes, reply: bytes) -> bool:

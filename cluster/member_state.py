@@ -61,7 +61,7 @@ class MemberStateMachine:
             self._drop_state(alive.name)
         if entry.status == Status.SUSPECT:
             core.counters.suspicions_false += 1
-        why = "restarted" if reborn else "refuted" if entry.status != Status.ALIVE else "asserted itself"
+        why = "restarted" if reborn else "refuted" if entry.status != Status.ALIVE else "new incarnation"
         self._change(entry, Status.ALIVE, f"{why} at {alive.host}:{alive.port}" if moved else why, alive.name, alive)
         core.tell(alive.name, alive, told_by)
 
@@ -107,7 +107,7 @@ class MemberStateMachine:
             self._core.rumours.heard(message.name, wire.encode(message), told_by)
             return
         by = message.name if isinstance(message, wire.Left) else message.by
-        self._end(entry, status, {Status.LEFT: "left", Status.DOWN: "refused"}.get(status, "no answer"), by, told_by)
+        self._end(entry, status, {Status.LEFT: "left", Status.DOWN: "refused"}.get(status, "no response"), by, told_by)
 
     def _concerns(self, entry: Entry, boot_epoch: int, incarnation: int) -> bool:
         """Return whether a statement is about the member's present life, taking over a higher incarnation."""
@@ -117,7 +117,7 @@ class MemberStateMachine:
         if incarnation > alive.incarnation:
             newer = msgspec.structs.replace(alive, incarnation=incarnation)
             self._settle_suspicion(entry)
-            self._change(entry, Status.ALIVE, "asserted itself", alive.name, newer)
+            self._change(entry, Status.ALIVE, "new incarnation", alive.name, newer)
         return True
 
     # -- what this node finds out itself
@@ -155,7 +155,7 @@ class MemberStateMachine:
             entry.suspicion = suspicion = Suspicion(core.now_s, by, silent)
             core.counters.suspicions += 1
             if entry.status == Status.ALIVE:
-                self._change(entry, Status.SUSPECT, "host answers, agent does not" if silent else "no answer", by)
+                self._change(entry, Status.SUSPECT, "host responds, agent does not" if silent else "no response", by)
             if by != core.identity.name:
                 self._check(entry)
         elif not suspicion.confirm(by, silent, core.config.suspicion_confirmations):

@@ -26,27 +26,27 @@ from cluster.wire import Status
 
 Address = tuple[str, int]
 
-_REFUSED: Final = "refused, and two others too"
+_REFUSED: Final = "refuses this node and two others"
 # Every change of state there is, and what leads to it. Down the list of states at the same boot and incarnation; back
 # to alive only with a newer one, which only the member itself can make.
 TRANSITIONS: Final[dict[tuple[Status | None, Status | None], str]] = {
-    (None, Status.ALIVE): "heard of",
-    (None, Status.DOWN): "heard of by repair",
-    (None, Status.FAILED): "heard of by repair",
-    (None, Status.LEFT): "heard of by repair",
-    (Status.ALIVE, Status.SUSPECT): "no answer",
+    (None, Status.ALIVE): "is announced",
+    (None, Status.DOWN): "is learned by anti-entropy",
+    (None, Status.FAILED): "is learned by anti-entropy",
+    (None, Status.LEFT): "is learned by anti-entropy",
+    (Status.ALIVE, Status.SUSPECT): "no response",
     (Status.ALIVE, Status.DOWN): _REFUSED,
-    (Status.ALIVE, Status.FAILED): "another's time-out",
-    (Status.ALIVE, Status.LEFT): "says good-bye",
+    (Status.ALIVE, Status.FAILED): "timeout on another node",
+    (Status.ALIVE, Status.LEFT): "leaves",
     (Status.SUSPECT, Status.ALIVE): "refutes",
     (Status.SUSPECT, Status.DOWN): _REFUSED,
     (Status.SUSPECT, Status.FAILED): "time-out",
-    (Status.SUSPECT, Status.LEFT): "says good-bye",
+    (Status.SUSPECT, Status.LEFT): "leaves",
     (Status.DOWN, Status.ALIVE): "restarts, or refutes",
-    (Status.DOWN, Status.FAILED): "time-out, two others confirm",
-    (Status.DOWN, Status.LEFT): "its good-bye comes late",
+    (Status.DOWN, Status.FAILED): "timeout, two others confirm",
+    (Status.DOWN, Status.LEFT): "its leave message arrives late",
     (Status.FAILED, Status.ALIVE): "restarts, or refutes",
-    (Status.FAILED, Status.LEFT): "removed, or its good-bye comes late",
+    (Status.FAILED, Status.LEFT): "removed, or its leave message arrives late",
     (Status.LEFT, Status.ALIVE): "restarts",
     (Status.DOWN, None): "forgotten",
     (Status.FAILED, None): "forgotten",
@@ -171,7 +171,7 @@ class MemberTable:
     def change(self, entry: Entry, status: Status, since_s: float, alive: wire.Alive | None = None) -> None:
         """Change a row's state, and with `alive` its identity too. Errors: IllegalTransition."""
         if status != entry.status and (entry.status, status) not in TRANSITIONS:
-            raise IllegalTransition(f"{entry.name}: {entry.status.name} -> {status.name} is not in the table")
+            raise IllegalTransition(f"Member {entry.name} cannot change from {entry.status.name} to {status.name}.")
         if alive is not None and alive is not entry.alive:
             if alive.session != entry.alive.session:
                 self._by_session.pop(entry.alive.session, None)

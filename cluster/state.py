@@ -62,7 +62,7 @@ class StateStore:
     def write(self, name: str, boot_epoch: int, key: str, value: bytes | None) -> Entry | None:
         """Write a key of the own state; None when it already has that value. Errors: InvalidState."""
         if not 1 <= len(key) <= KEY_CHARS_MAX:
-            raise InvalidState(f"state key: {key[:80]!r} is not valid; use 1 to {KEY_CHARS_MAX} characters")
+            raise InvalidState(f"state key: {key[:80]!r} is not valid. Use 1 to {KEY_CHARS_MAX} characters.")
         owner = self._owners.setdefault(name, _Owner(boot_epoch))
         present = owner.entries.get(key)
         if (present.value if present is not None else None) == value:
@@ -122,12 +122,18 @@ class StateStore:
     def _check_room(owner: _Owner, entry: Entry) -> None:
         after = {**owner.entries, entry.key: entry}
         if len(after) > STATE_KEYS_MAX:
-            raise InvalidState(f"state key {entry.key!r}: would be one more than the {STATE_KEYS_MAX} keys a node has")
+            raise InvalidState(
+                f"Cannot publish state key {entry.key!r}: a node may have at most {STATE_KEYS_MAX} keys."
+            )
         if _size({entry.key: entry}) > ENTRY_BYTES_MAX:
-            raise InvalidState(f"state key {entry.key!r}: with its value, at most {ENTRY_BYTES_MAX} bytes")
+            raise InvalidState(
+                f"Cannot publish state key {entry.key!r}: a key and its value may total at most {ENTRY_BYTES_MAX} "
+                "bytes."
+            )
         if _size(after) > STATE_BYTES_MAX:
             raise InvalidState(
-                f"state value of {entry.key!r}: would make {_size(after)} bytes of state; a node has {STATE_BYTES_MAX}"
+                f"Cannot publish state key {entry.key!r}: the node's state would be {_size(after)} bytes, and the "
+                f"limit is {STATE_BYTES_MAX}."
             )
 
 

@@ -69,7 +69,9 @@ def _task(held: LocalAllocation, node: str) -> TaskView:
     id_, result = held.allocation.id, held.result
     state = State.RUNNING if held.running or result is not None else State.PENDING
     started_unix_s = held.started_unix_s if result is None else result.started_unix_s
-    reason = f"it has ended: {result.describe()}; its home has not heard of it" if result is not None else ""
+    reason = (
+        f"exited ({result.describe()}), but its home node has not received the result" if result is not None else ""
+    )
     return TaskView(
         id_.index, state, node, id_.attempt, None, reason, condition=held.condition, started_unix_s=started_unix_s
     )

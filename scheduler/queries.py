@@ -304,9 +304,7 @@ class Queries:
                 JobWarning(f"it waits until the cluster changes: {'; '.join(causes)}", WarningCode.NO_SUCH_NODE)
             )
         elif kept and (causes := obstacles(job, self.parts.diagnoses, kept)):
-            warnings.append(
-                JobWarning(f"it waits until a reservation is over: {'; '.join(causes)}", WarningCode.RESERVED)
-            )
+            warnings.append(JobWarning(f"it waits until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED))
         return warnings
 
     def _absent(self, dependency: Dependency, why: str) -> JobWarning:

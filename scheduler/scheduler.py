@@ -282,7 +282,7 @@ class Scheduler(Queries):
         if event.key == REPORT_KEY:
             report = decode_gossip(event.value, Report)
             if report.node != event.node:
-                raise BadMessage(f"{event.node} published a report of {report.node}")
+                raise BadMessage(f"Node {event.node} published a report that belongs to node {report.node}.")
             report = with_labels(report, node.further_labels if node is not None else None)
             self._gossiped(fx, report)
             self.parts.releases.on_report(fx.now, report, pushed=False)

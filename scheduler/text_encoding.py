@@ -34,11 +34,11 @@ _PACKED = {
     "7-Zip": re.compile(rb"7z\xbc\xaf\x27\x1c"),
 }
 _OTHER_KINDS = {
-    "is a workbook; save it as CSV": re.compile(rb"(?s)PK\x03\x04.*(?:Content_Types|opendocument)|\xd0\xcf\x11\xe0"),
-    "is Parquet; write it as CSV": re.compile(rb"PAR1"),
-    "is a PDF": re.compile(rb"%PDF"),
-    "is a web page; was the file behind a login?": re.compile(rb"(?i)\s*<(?:!doctype )?html"),
-    "only points to its content; run git lfs pull": re.compile(rb"version https://git-lfs"),
+    "is a spreadsheet; save it as CSV": re.compile(rb"(?s)PK\x03\x04.*(?:Content_Types|opendocument)|\xd0\xcf\x11\xe0"),
+    "is a Parquet file; convert it to CSV": re.compile(rb"PAR1"),
+    "is a PDF file": re.compile(rb"%PDF"),
+    "is a web page; the download may have required a login": re.compile(rb"(?i)\s*<(?:!doctype )?html"),
+    "is a Git LFS pointer; run `git lfs pull`": re.compile(rb"version https://git-lfs"),
 }
 _TOML_PLACE = re.compile(r"\(at line (\d+), column (\d+)\)")
 # Strings match even if they are not closed, so the scan takes linear time. The parser reports those errors.
@@ -48,7 +48,7 @@ _TOML_LEXEME = r"""(?sx)
 _JSON_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _JSON_OTHERS = bytes(set(range(256)) - set(b'[]{}"'))
 _FIELD_FAULT = re.compile(r"Object (missing required|contains unknown) field `(.*)`")
-_KINDS = {"str": "a text in quotes", "int": "a whole number", "float": "a number", "bool": "true or false",
+_KINDS = {"str": "a string", "int": "an integer", "float": "a number", "bool": "true or false",
           "array": "a list", "object": "a table", "null": ""}  # fmt: skip
 _WORDS = re.compile(rb"[\s,;|\"']")
 
@@ -68,7 +68,7 @@ def why_no_text(begins: bytes) -> str:
     """Return what a file is that people mistake for text, and what to do; "" for one that may be text."""
     kind = next((kind for kind, magic in _OTHER_KINDS.items() if magic.match(begins)), "")
     packed = packed_with(begins)
-    return kind or (f"is packed with {packed}; unpack it first" if packed else "")
+    return kind or (f"is a {packed} archive; extract it first" if packed else "")
 
 
 def encoding_of(begins: bytes) -> str:
@@ -90,7 +90,7 @@ def decode_text(content: bytes) -> str:
         text = content.decode(encoding_of(content[:SAMPLE_BYTES]))
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise BadText(f"line {line}: {legacy_word(error)} is not UTF-8; save it as UTF-8") from None
+        raise BadText(f"line {line}: {legacy_word(error)} is not valid UTF-8; save the file as UTF-8") from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -169,7 +169,7 @@ def field_fault(error: Exception) -> tuple[str, str]:
     field = path.removesuffix("`").replace("[...]", "").removeprefix(".")
     if fault := _FIELD_FAULT.fullmatch(why):
         field = ".".join(filter(None, (field, fault[2])))
-        return field, "must be there" if fault[1].startswith("missing") else "is an unknown field"
+        return field, "is required" if fault[1].startswith("missing") else "is an unknown field"
     if why.startswith("Invalid enum value "):
         return field, f"{why.removeprefix('Invalid enum value ')} is not valid"
     return field, in_words(why)

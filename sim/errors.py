@@ -24,5 +24,5 @@ class BadValue(SimulationError):
     """An argument that can't be: its name, its value, and what would be right."""
 
     def __init__(self, name: str, value: object, expected: str) -> None:
-        super().__init__(f"{name}: {value} is not valid; {expected}")
+        super().__init__(f"{name}: {value} is not valid. {expected}")
         self.name = name

@@ -35,7 +35,7 @@ def as_table(text: str) -> str | None:
     try:
         document = msgspec.json.decode(text)
     except msgspec.DecodeError as error:
-        raise ValueError(f"is no whole JSON document: {error}") from None
+        raise ValueError(f"invalid or truncated JSON: {error}") from None
     if not isinstance(document, dict):
         return None
     if isinstance(document.get("jobs"), list) and all(_is_job(each) for each in document["jobs"]):
@@ -62,7 +62,7 @@ def _table(names: Row, row: Callable[[Mapping[str, Any]], Row], items: Iterable[
         try:
             writer.writerow(row(item))
         except (AttributeError, KeyError, TypeError, ValueError) as error:
-            raise ValueError(f"has a {number}. item that is none of its kind: {error}") from None
+            raise ValueError(f"item {number} is malformed: {error}") from None
     return out.getvalue()
 
 
@@ -135,5 +135,5 @@ def _amount(amounts: Mapping[str, object], name: str) -> float:
 def _quantity(text: str) -> float:
     match = _QUANTITY.fullmatch(text.strip())
     if match is None or match[2] not in _SCALES:
-        raise ValueError(f"{text[:30]!r} is no quantity such as 500m or 2Gi")
+        raise ValueError(f"{text[:30]!r} is not a quantity such as 500m or 2Gi")
     return float(match[1]) * _SCALES[match[2]]

@@ -64,7 +64,7 @@ class Kernel:
     def at(self, time_s: float, callback: Callable[..., object], *arguments: Any) -> Handle:
         """Schedule a call at a virtual time; a time already past means now, a time that is no number is our bug."""
         if math.isnan(time_s):
-            raise ValueError("time_s: nan is not a time; give virtual seconds")
+            raise ValueError("time_s: nan is not valid. Use a virtual time in seconds.")
         handle = Handle(self, callback, arguments)
         self._scheduled += 1
         heapq.heappush(self._heap, (time_s if time_s > self.now else self.now, self._scheduled, handle))

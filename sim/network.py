@@ -57,11 +57,14 @@ class Link:
 
     def __post_init__(self) -> None:
         if not 0 <= self.delay_min_s <= self.delay_max_s:
-            raise ValueError(f"delay_max_s: {self.delay_max_s!r} must be at least delay_min_s, and both at least 0")
+            raise ValueError(
+                f"delay_max_s: {self.delay_max_s!r} is not valid. It must be at least delay_min_s, and both must be at "
+                "least 0."
+            )
         for name in ("loss", "duplicate", "reorder"):
             value = getattr(self, name)
             if not 0 <= value <= 1:
-                raise ValueError(f"{name}: {value!r} is no probability; give 0 to 1")
+                raise ValueError(f"{name}: {value!r} is not valid. Use a probability from 0 to 1.")
 
 
 @dataclass(slots=True)

@@ -81,12 +81,12 @@ class Table:
                     last = row
             more = next(self._rows, None)
         except csv.Error as error:
-            raise BadTrace(self._said.path, f"{error}; is a quote not closed?", self.line) from None
+            raise BadTrace(self._said.path, f"{error} (check for an unclosed quote)", self.line) from None
         if more is not None:
-            raise BadTrace(self._said.path, f"more than {rows_max} rows")
+            raise BadTrace(self._said.path, f"the file has more than {rows_max} rows")
         if last and last[0].strip().casefold() in TOTALS:
             made.pop()
-            self._said.leave_out("a row of totals")
+            self._said.leave_out("totals row")
         return made
 
     def _refuse(self, row: Row, error: Exception, hopeful: bool) -> None:
@@ -94,7 +94,7 @@ class Table:
             return
         if len(row) == len(self.names) and [cell.strip() for cell in row] == self.names:
             return  # several files one after the other
-        why = f"{len(row)} columns are too few" if isinstance(error, IndexError) else str(error)
+        why = f"too few columns ({len(row)})" if isinstance(error, IndexError) else str(error)
         self._said.add(self.line, why, hopeful, isinstance(error, Ambiguous))
 
     def _belongs_to_last(self, row: Row) -> bool:
@@ -127,17 +127,19 @@ def open_table(
         header = find_header(begins, needed, separator or SEPARATORS)
         if header.missing:
             other = find_header(begins, needed)
-            why = f"its columns are separated by {other.separator!r}, not {separator!r}" if not other.missing else ""
-            raise BadTrace(said.path, why or _missing(header) + (advice if begins else "; it is empty"), header.line)
+            why = f"the columns are separated by {other.separator!r}, not {separator!r}" if not other.missing else ""
+            raise BadTrace(
+                said.path, why or _missing(header) + (advice if begins else " (the file is empty)"), header.line
+            )
         above = [line for line in begins[: header.line - 1] if line.strip() and not line.startswith("sep=")]
         if above:
-            said.assume(f"its columns are named in line {header.line}; what is above does not count")
+            said.assume(f"the header is on line {header.line}, and earlier lines are ignored")
         said.separator = header.separator
         places = {field: _place(header.names, names) for field, names in wanted.items()}
         _tell_misspelt(said, header.names, places)
         for name in {header.names[place] for place in places.values() if place >= 0}:
             if header.names.count(name) > 1:
-                said.assume(f"there are several columns {name!r}: the first counts")
+                said.assume(f"column {name!r} appears more than once, and the first occurrence is used")
         rows = _reader(
             chain(begins[header.line :], lines), header.separator, begins[header.line - 1], len(header.names)
         )
@@ -197,9 +199,9 @@ def plain_name(name: str) -> str:
 
 def _missing(header: _Header) -> str:
     wanted = " or ".join(map(repr, header.missing[0]))
-    where = "its first line" if header.line == 1 else f"line {header.line}"
+    where = "the first line" if header.line == 1 else f"line {header.line}"
     there = ", ".join(map(repr, header.names[:NAMES_SHOWN])) if len(header.names) > 1 else ""
-    return f"no column {wanted} in {where}" + (f"; there are {there}"[:NAMES_LENGTH_MAX] if there else "")
+    return f"no column {wanted} in {where}" + (f"; the columns are {there}"[:NAMES_LENGTH_MAX] if there else "")
 
 
 def _tell_misspelt(said: Findings, names: Sequence[str], places: Mapping[str, int]) -> None:
@@ -208,7 +210,7 @@ def _tell_misspelt(said: Findings, names: Sequence[str], places: Mapping[str, in
     for field in (field for field, place in places.items() if place < 0):
         similar = next((name for name in others if _alike(field, name)), None)
         if similar:
-            said.assume(f"there is no column {field!r}, so it counts as empty; is {similar!r} meant?")
+            said.assume(f"column {field!r} is missing and is treated as empty (did you mean {similar!r}?)")
 
 
 def _alike(one: str, other: str) -> bool:
@@ -263,17 +265,20 @@ def with_any_decimal(said: Findings, read: Callable[[], Made]) -> Made:
         try:
             made = read()
         except DecimalComma as told:
-            shown.append(f"'{told}' has a decimal comma, so 1.200 is 1200")
+            shown.append(f"'{told}' has a decimal comma, so 1.200 is read as 1200")
             said.begin_again(",", said.day_first)
         except DayOrder as told:
             which, other = ("day", "month") if told.day_first else ("month", "day")
-            shown.append(f"'{told}' has the {which} before the {other}, so all dates have")
+            shown.append(f"'{told}' has the {which} before the {other}, so all dates are read in that order")
             said.begin_again(said.decimal, told.day_first)
         else:
             said.settle()
             return made
         if Path(said.path).is_fifo():
-            raise BadTrace(said.path, f"{shown[-1].partition(', so')[0]}; write the pipe to a file")
+            raise BadTrace(
+                said.path,
+                f"{shown[-1].partition(', so')[0]}, which requires a second pass; save the pipe's contents to a file",
+            )
         for assumption in shown:
             said.assume(assumption)
 
@@ -281,7 +286,7 @@ def with_any_decimal(said: Findings, read: Callable[[], Made]) -> Made:
 def first_lines(path: str | Path) -> list[str]:
     """Return how a file begins; raises BadTrace, also for a pipe: what is read of it here, nobody reads again."""
     if Path(path).is_fifo():
-        raise BadTrace(str(path), "is a pipe; its format is told from its first line, so write it to a file")
+        raise BadTrace(str(path), "cannot detect the format of a pipe; save its contents to a file")
     with open_text(Findings(path)) as lines:
         return list(islice(lines, HEADER_LINES_MAX))
 

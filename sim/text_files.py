@@ -91,7 +91,7 @@ class Findings:
         if len(self.first) < BAD_LINES_KEPT:
             self.first.append((line, why))
         if not hopeful and not ambiguous and self.count >= HOPELESS_LINES:
-            self.refuse(f"nothing good in its first {line} lines")
+            self.refuse(f"no valid row in the first {line} lines")
 
     def settle(self) -> None:
         """The whole file is read: raises BadTrace, when strict, for what is still ambiguous."""
@@ -101,7 +101,9 @@ class Findings:
     def check_share(self) -> None:
         """Raise BadTrace if so much makes no sense that what is left does not stand for the whole."""
         if self.count >= BAD_LINES_MIN and self.count > BAD_SHARE_MAX * (self.good + self.count):
-            self.refuse(f"{self.count} of {self.good + self.count} rows can't be read, so the others say little")
+            self.refuse(
+                f"{self.count} of {self.good + self.count} rows cannot be read, so the rest are not representative"
+            )
 
     def leave_out(self, why: str, count: int = 1) -> None:
         """Count what is as it should be and does not take part."""
@@ -120,7 +122,7 @@ class Findings:
             settled = not self.decimal and (self.separator == "," or self.day_first is False)
             if not settled or doubt.point != doubt.point:
                 raise
-            self.assume("a comma within a number is taken to part thousands", f"{text.strip()}, {doubt.point:g}")
+            self.assume("commas in numbers are read as thousands separators", f"{text.strip()}, {doubt.point:g}")
             return doubt.point
 
     def whole(self, text: str) -> int:
@@ -134,7 +136,7 @@ class Findings:
     def time_s(self, text: str) -> float:
         """Return a time that is a number of seconds, a span or a date; tell of a point that may part thousands."""
         if not self.decimal and self.separator != "," and GROUPED.fullmatch(text.strip()):
-            self.assume("a point is taken as a decimal one", text.strip())
+            self.assume("periods in numbers are read as decimal points", text.strip())
         try:
             return self.number(text)
         except NoNumber:
@@ -148,7 +150,7 @@ class Findings:
     def hear_last(self, time_s: float) -> None:
         """Tell of a last time that no trace reaches: mostly it is in a smaller unit."""
         if time_s > TIME_S_MAX:
-            self.assume(f"its times go up to {time_s:.3g} seconds; are they in ms or us?")
+            self.assume(f"times go up to {time_s:.3g} seconds (are they in ms or us?)")
 
     @property
     def assumed(self) -> list[str]:
@@ -160,7 +162,7 @@ class Findings:
         if Path(self.path).is_file() and not Path(self.path).stat().st_size:
             hint = "the file is empty"
         elif not self.count and not self.left_out:
-            hint = "nothing is below its header"
+            hint = "the file has no rows below its header"
         reasons = [f"line {line}: {reason}" for line, reason in self.first[:BAD_LINES_QUOTED]]
         raise BadTrace(self.path, "; ".join([f"{why} ({self.count} bad lines{left})", *filter(None, [hint]), *reasons]))
 
@@ -188,13 +190,15 @@ def _table_of(text: TextIO, said: Findings) -> TextIO:
     with text:
         content = text.read(JSON_CHARS_MAX + 1)
     if len(content) > JSON_CHARS_MAX:
-        raise BadTrace(said.path, "is JSON of more than 1 GiB; write a table, such as CSV")
+        raise BadTrace(said.path, "the JSON document is larger than 1 GiB; convert it to a table, such as CSV")
     try:
         table = as_table(content)
     except ValueError as error:
         raise BadTrace(said.path, str(error)) from None
     if table is None:
-        raise BadTrace(said.path, "is JSON; a table is needed, such as CSV, or what sacct or kubectl write as JSON")
+        raise BadTrace(
+            said.path, "unsupported JSON document; use a table, such as CSV, or the JSON output of sacct or kubectl"
+        )
     return io.StringIO(table)
 
 
@@ -206,7 +210,7 @@ def read_text(path: str | Path, bytes_max: int = SMALL_BYTES_MAX) -> str:
     except OSError as error:
         raise BadTrace(str(path), (error.strerror or str(error)).lower()) from None
     if len(content) > bytes_max:
-        raise BadTrace(str(path), f"is larger than {bytes_max >> 20} MiB")
+        raise BadTrace(str(path), f"the file is larger than {bytes_max >> 20} MiB")
     try:
         return decode_text(content)
     except BadText as error:
@@ -255,9 +259,9 @@ class _Utf8(io.BufferedIOBase):
 
     def _broken(self, error: Exception) -> BadTrace:
         if self._source is self._file:
-            return BadTrace(self._said.path, f"cannot be read: {error}")
-        hint = "; was it sent in text mode?" if isinstance(error, zlib.error) else ""
-        return BadTrace(self._said.path, f"cannot be unpacked: {error}{hint}")
+            return BadTrace(self._said.path, f"cannot read the file: {error}")
+        hint = " (was it transferred in text mode?)" if isinstance(error, zlib.error) else ""
+        return BadTrace(self._said.path, f"cannot decompress the file: {error}{hint}")
 
     def readable(self) -> bool:
         return True
@@ -280,7 +284,7 @@ class _Utf8(io.BufferedIOBase):
         try:
             return self._decoder.decode(data, not data)
         except UnicodeDecodeError as error:
-            self._said.assume(f"{legacy_word(error)} is not UTF-8; such letters are read as Windows-1252")
+            self._said.assume(f"{legacy_word(error)} is not UTF-8, so such characters are read as Windows-1252")
             self._decoder.errors = WINDOWS_1252
             return self._decoder.decode(data, not data)
 
@@ -293,7 +297,7 @@ class _Utf8(io.BufferedIOBase):
             last = data.rfind(b"\r")
         self._unended_bytes = len(data) - last - 1 if last >= 0 else self._unended_bytes + len(data)
         if self._unended_bytes > LINE_BYTES_MAX:
-            raise BadTrace(self._said.path, f"has a line of more than {LINE_BYTES_MAX >> 20} MiB; is it text?")
+            raise BadTrace(self._said.path, f"a line is longer than {LINE_BYTES_MAX >> 20} MiB (is this a text file?)")
 
     def close(self) -> None:
         self._source.close()

@@ -16,7 +16,7 @@ SHOWN = 30
 DIGITS_MAX = 15
 NO_END = frozenset(("", "unlimited", "partition_limit", "unknown", "none", "invalid"))
 """What Slurm prints, in small letters, for a time that there is not."""
-NO_ZONE = "its times name no time zone: taken as UTC, they are an hour off where clocks change"
+NO_ZONE = "times have no time zone and are read as UTC, so they are off by an hour across daylight saving changes"
 GROUPED = re.compile(r"[1-9]\d{0,2}\.\d{3}", re.ASCII)
 """What may be a number of thousands, or one with three decimals."""
 
@@ -57,7 +57,7 @@ class NoNumber(ValueError):
     """A text that is no number in any spelling."""
 
     def __init__(self, text: str, kind: str = "number") -> None:
-        super().__init__(f"{text[:SHOWN]!r} is no {kind}")
+        super().__init__(f"{text[:SHOWN]!r} is not a {kind}")
 
 
 class Ambiguous(ValueError):
@@ -121,7 +121,7 @@ def _the_only(text: str, readings: dict[str, float], decimal: str, kind: str) ->
     if len(set(readings.values())) > 1:
         may_be = " or ".join(f"{value:.{DIGITS_MAX}g}" for value in readings.values())
         point = readings.get(".", nan)
-        raise Ambiguous(f"{text[:SHOWN]!r} may be {may_be}; write it without separators between thousands", point)
+        raise Ambiguous(f"{text[:SHOWN]!r} could mean {may_be}; write it without thousands separators", point)
     if not decimal and "." not in readings:
         raise DecimalComma(text[:SHOWN])
     return next(iter(readings.values()))
@@ -143,7 +143,7 @@ def span_s(text: str) -> int:
     """Return the seconds of `[[days-]hours:]minutes:seconds`, as Slurm and spreadsheets write them; ValueError."""
     match = _SPAN.fullmatch(text)
     if match is None:
-        raise ValueError(f"{text[:SHOWN]!r} is no time such as 1-02:03:04")
+        raise ValueError(f"{text[:SHOWN]!r} is not a duration such as 1-02:03:04")
     days, hours, minutes, seconds = (int(each or 0) for each in match.groups())
     return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
 
@@ -162,7 +162,7 @@ def moment_s(text: str, assume: Callable[[str], None], day_first: bool | None = 
         try:
             when = datetime.strptime(text, form)
         except ValueError:
-            raise ValueError(f"{text[:SHOWN]!r} is no date of the form {form!r}") from None
+            raise ValueError(f"{text[:SHOWN]!r} is not a date in the format {form!r}") from None
     else:
         numbered = _NUMBERED.fullmatch(text)
         when = _numbered(text, numbered, day_first) if numbered else _moment(text)
@@ -181,8 +181,8 @@ def _numbered(text: str, match: re.Match[str], day_first: bool | None) -> dateti
     elif day_first is None and first != second:
         if max(first, second) > 12 >= min(first, second):
             raise DayOrder(text, day_first=first > 12)
-        raise Ambiguous(f"{text[:SHOWN]!r} may have the day or the month first; write the year first, or say in a "
-                        f'mapping: form = "%d{sign}%m{sign}%Y ..." or "%m{sign}%d{sign}%Y ..."')  # fmt: skip
+        raise Ambiguous(f'{text[:SHOWN]!r} could have the day or the month first; write the year first, or set form = '
+                        f'"%d{sign}%m{sign}%Y ..." or "%m{sign}%d{sign}%Y ..." in a mapping')  # fmt: skip
     day, month = (first, second) if day_first else (second, first)
     year = year if len(year) == 4 else f"20{year}"
     hours = int(hour or 0)
@@ -190,23 +190,23 @@ def _numbered(text: str, match: re.Match[str], day_first: bool | None) -> dateti
         hours = hours % 12 + 12 * (half in "Pp") if 1 <= hours <= 12 else 24
     with suppress(ValueError):
         return datetime.fromisoformat(f"{year}-{month:02}-{day:02}T{hours:02}{rest or ':00'}")
-    raise ValueError(f"{text[:SHOWN]!r} is no date with the {'day' if day_first else 'month'} first")
+    raise ValueError(f"{text[:SHOWN]!r} is not a valid date with the {'day' if day_first else 'month'} first")
 
 
 def no_time(text: str) -> ValueError:
     """Return the error for a text that is a time in no spelling."""
-    return ValueError(f"{text[:SHOWN]!r} is no time: write seconds, 1-02:03:04 or 2026-01-31T12:00:00")
+    return ValueError(f"{text[:SHOWN]!r} is not a time; use seconds, 1-02:03:04 or 2026-01-31T12:00:00")
 
 
 def doubt_amounts(whose: str, cpu_milli: int, memory_mib: int, assume: Callable[[str], None]) -> None:
     """Tell of the largest amounts of a list of nodes or tasks that none has: mostly they are in another unit."""
     cpu_least, memory_least = PLAUSIBLE[whose]
     if 0 < cpu_milli < cpu_least:
-        assume(f"no {whose} has more than {cpu_milli} thousandths of a core; are these cores?")
+        assume(f"no {whose} has more than {cpu_milli} millicores (are the values in cores?)")
     if 0 < memory_mib < memory_least:
-        assume(f"no {whose} has more than {memory_mib} MiB of memory; are these GiB?")
+        assume(f"no {whose} has more than {memory_mib} MiB of memory (are the values in GiB?)")
     if memory_mib > MEMORY_MIB_MAX:
-        assume(f"a {whose} has {memory_mib >> 20} TiB of memory; are these bytes?")
+        assume(f"a {whose} has {memory_mib >> 20} TiB of memory (are the values in bytes?)")
 
 
 def _moment(text: str) -> datetime:
@@ -223,4 +223,4 @@ def _moment(text: str) -> datetime:
         time = f"T{hour:0>2}{rest}" if hour else ""
         with suppress(ValueError):
             return datetime.fromisoformat(f"{year}-{month:0>2}-{day:0>2}{time}{zone if zone[:1] in '+-' else 'Z'}")
-    raise ValueError(f"{text[:SHOWN]!r} is no date such as 2026-01-31T12:00:00")
+    raise ValueError(f"{text[:SHOWN]!r} is not a date such as 2026-01-31T12:00:00")

@@ -46,7 +46,7 @@ def run(command: list[str]) -> tuple[float, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", type=int, default=20)
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     for command in COMMANDS.values():
         run(command)  # compiles what is new
@@ -63,8 +63,8 @@ def main() -> None:
         return
     for name, row in rows.items():
         ratio = row["cpu_ms"] / rows["python"]["cpu_ms"]
-        print(f"{name:24}{row['wall_ms']:7.0f} ms{row['cpu_ms']:7.1f} ms of a processor, {ratio:.1f} x Python's start")
-    print(f"the target is {TARGET_S * 1000:.0f} ms each, on a machine with nothing else to do")
+        print(f"{name:24}{row['wall_ms']:7.0f} ms{row['cpu_ms']:7.1f} ms CPU, {ratio:.1f} x Python's start-up")
+    print(f"target: {TARGET_S * 1000:.0f} ms per command on an idle machine")
 
 
 if __name__ == "__main__":

@@ -63,12 +63,12 @@ ASLEEP_CPU_MAX, ASLEEP_KIB_MAX = 0.5, 16.0
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=1500, help="of warm requests")
-    parser.add_argument("--starts", type=int, default=20, help="of cold starts, and of thaws")
+    parser.add_argument("--rounds", type=int, default=1500, help="Number of warm requests.")
+    parser.add_argument("--starts", type=int, default=20, help="Number of cold starts, and of thaws.")
     parser.add_argument("--at-once", type=int, default=100)
-    parser.add_argument("--sites", type=int, default=2000, help="that sleep")
+    parser.add_argument("--sites", type=int, default=2000, help="Number of sleeping sites.")
     parser.add_argument("--only", default="warm,cold,asleep")
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     times: Times = {}
     lost: dict[str, Any] = {}
@@ -171,7 +171,7 @@ async def raw(runtime: LxcRuntime, image: Path, number: int) -> float:
         process = subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
         while not answered(address):
             if process.poll() is not None or time.perf_counter() - began > RAW_TIMEOUT_S:
-                raise SystemExit(f"raw lxc-execute: nothing answers at {address}:{PORT}")
+                raise SystemExit(f"Raw lxc-execute failed: no response from {address}:{PORT}.")
             time.sleep(POLL_S)
         took_ms = (time.perf_counter() - began) * 1000
     for child in psutil.Process(process.pid).children(recursive=True):
@@ -212,17 +212,17 @@ def judged(times: Times, lost: dict[str, Any], rest: tuple[Rest, Rest] | None, s
             yield Target(f"warm: added at p50, {way} connection", f"{added:.2f} ms", "<= 2 ms", added <= WARM_MS_MAX)
     if "thaw, fofoca" in p50:
         thaw = p50["thaw, fofoca"]
-        yield Target("thaw to answer, p50", f"{thaw:.0f} ms", "<= 100 ms", thaw <= THAW_MS_MAX)
+        yield Target("thaw to response, p50", f"{thaw:.0f} ms", "<= 100 ms", thaw <= THAW_MS_MAX)
         ratio = p50["cold, fofoca"] / p50["cold, raw lxc-execute"]
-        yield Target("cold to answer, p50, in raw ones", f"{ratio:.2f} x", "<= 1.30 x", ratio <= COLD_RATIO_MAX)
+        yield Target("cold start, p50, relative to raw", f"{ratio:.2f} x", "<= 1.30 x", ratio <= COLD_RATIO_MAX)
         said = ", ".join(f"{count} with status {status}" for status, count in lost.items())
-        yield Target(f"{sum(lost.values())} cold at once: answers", said, "all with 200", set(lost) == {"200"})
+        yield Target(f"{sum(lost.values())} cold at once: responses", said, "all with 200", set(lost) == {"200"})
     if rest is not None:
         before, after = rest
         each_kb = (after.memory_mib - before.memory_mib) * 1024 / sites
         cpu = after.cpu_percent - before.cpu_percent
-        yield Target(f"{sites} asleep: CPU more at rest", f"{cpu:+.2f} %", "<= 0.5 %", cpu <= ASLEEP_CPU_MAX)
-        yield Target(f"{sites} asleep: memory, each", f"{each_kb:.1f} KiB", "<= 16 KiB", each_kb <= ASLEEP_KIB_MAX)
+        yield Target(f"{sites} asleep: extra idle CPU", f"{cpu:+.2f} %", "<= 0.5 %", cpu <= ASLEEP_CPU_MAX)
+        yield Target(f"{sites} asleep: memory per site", f"{each_kb:.1f} KiB", "<= 16 KiB", each_kb <= ASLEEP_KIB_MAX)
 
 
 def report(times: Times, targets: list[Target], as_json: bool) -> None:
@@ -234,7 +234,7 @@ def report(times: Times, targets: list[Target], as_json: bool) -> None:
     print(f"{'ms':36}{'p50':>9}{'p95':>9}{'p99':>9}{'runs':>7}")
     for name, row in rows.items():
         print(f"{name:36}" + "".join(f"{value:9.2f}" for value in row) + f"{len(times[name]):7}")
-    print(f"\n{'target':36}{'measured':>14}{'promised':>12}")
+    print(f"\n{'target':36}{'measured':>14}{'limit':>12}")
     for target in targets:
         print(f"{target.what:36}{target.measured:>14}{target.target:>12}  {'met' if target.met else 'MISSED'}")
 

@@ -88,7 +88,7 @@ def recorded(path: Path, sites: int, rng: random.Random) -> Visits:
     with path.open(newline="") as file:
         rows = [row[3:] for row in csv.reader(file)][1 : sites + 1]
     if len(rows) < sites:
-        raise SystemExit(f"--trace {path} has {len(rows)} customers; expected {sites} (--sites)")
+        raise SystemExit(f"--trace {path} has {len(rows)} customers, but --sites requires {sites}.")
     minutes = ((site, minute) for site, row in enumerate(rows) for minute, calls in enumerate(row) if float(calls))
     return [((minute + rng.random()) / len(rows[site]), site) for site, minute in minutes]
 
@@ -247,7 +247,7 @@ def pools(sites: int, plan: Visits) -> Seen:
     try:
         while not (folder / f"{sites - 1}.sock").exists():
             if fpm.poll() is not None:
-                raise SystemExit(f"{program} has ended with {fpm.returncode}")
+                raise SystemExit(f"{program} exited with status {fpm.returncode}.")
             time.sleep(0.1)
         time.sleep(1)
         times = visit(sites, plan, lambda site: get("127.0.0.1:8099", f"/?s={site}", {}))
@@ -277,9 +277,10 @@ def summary(seen: Seen, sites: int) -> dict[str, Any]:
 
 def show(name: str, told: dict[str, Any]) -> None:
     print(
-        f"{name}: {told['processes_mib']} MiB of processes, {told['kernel_mib']} MiB of the kernel's, {told['up']} up"
+        f"{name}: {told['processes_mib']} MiB in processes, {told['kernel_mib']} MiB in the kernel, {told['up']} "
+        "sites up"
     )
-    print(f"  {told['sites_per_gib']} sites a GiB, {told['up_per_gib']} of them up")
+    print(f"  {told['sites_per_gib']} sites per GiB, {told['up_per_gib']} of them up")
     for kind, ms in told["first_byte_ms"].items():
         print(f"  {kind:<16}{told['visits'][kind]:>6} times {ms}", flush=True)
 
@@ -306,7 +307,7 @@ def main() -> None:
         print(json.dumps(dict(told), indent=2))
         return
     met = len({site for _, site in plan})
-    print(f"{len(plan)} visits to {met} sites; ms to the first byte: 50th, 95th and 99th percentile, and the longest")
+    print(f"{len(plan)} visits to {met} sites; time to first byte in ms: p50, p95, p99 and maximum")
     for name, each in told:
         show(name, each)
 

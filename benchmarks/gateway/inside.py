@@ -52,7 +52,7 @@ def until_phase(key: str, phase: str) -> None:
         if api("GET", f"/v1/sites/{key}")["phase"] == phase:
             return
         time.sleep(0.02)
-    raise SystemExit(f"{key} never got {phase}")
+    raise SystemExit(f"Site {key} did not reach the phase {phase}.")
 
 
 def cold(rounds: int) -> list[float]:

@@ -155,7 +155,7 @@ def _wait_for(port: int) -> None:
             time.sleep(0.02)
         else:
             return
-    raise SystemExit(f"nobody listens on port {port}")
+    raise SystemExit(f"No server is listening on port {port}.")
 
 
 async def _backend(stream: trio.SocketStream) -> None:

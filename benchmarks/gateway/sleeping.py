@@ -59,7 +59,7 @@ class Agent:
                 time.sleep(0.1)
             else:
                 return self
-        raise SystemExit("the agent does not start")
+        raise SystemExit("The agent did not start within 60 seconds.")
 
     def __exit__(self, *_: object) -> None:
         self.process.terminate()
@@ -120,7 +120,10 @@ def measure(count: int, rest_s: float = REST_S) -> tuple[Rest, Rest]:
         with Agent(folder) as agent:
             sites = agent.ask("GET", "/v1/sites")
             if [site["phase"] for site in sites] != ["asleep"] * count:
-                raise SystemExit(f"{len(sites)} sites of {count}, { ({site['phase'] for site in sites}) }")
+                raise SystemExit(
+                    f"Expected {count} sleeping sites, but found {len(sites)} sites in the phases "
+                    f"{sorted(set(site['phase'] for site in sites))}."
+                )
             return without, at_rest(agent, rest_s)
 
 

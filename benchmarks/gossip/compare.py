@@ -49,10 +49,10 @@ def parse() -> tuple[argparse.Namespace, list[str]]:
     parser.add_argument("--kinship-python", default=sys.executable)
     parser.add_argument("--n", type=int, nargs="+", default=[10, 30, 60])
     parser.add_argument("--systems", nargs="+", default=["fofoca", *RIVALS], choices=["fofoca", *RIVALS])
-    parser.add_argument("--json", action="store_true", help="print one line of JSON only")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     arguments, passed_on = parser.parse_known_args()
     if arguments.harness is None or not (Path(arguments.harness) / "run.sh").exists():
-        parser.error("--harness (or FOFOCA_BENCH): give the directory with run.sh and agentbench.py")
+        parser.error("Set --harness or FOFOCA_BENCH to the directory that contains run.sh and agentbench.py.")
     return arguments, passed_on
 
 

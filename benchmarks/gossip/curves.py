@@ -46,10 +46,13 @@ def goals_by_curve(rows: Sequence[Row], bounds: Mapping[str, float]) -> Iterator
             (miss, value, name), (_, other, other_name) = continued(known, figure)
             if miss > MISS_MAX:
                 worst = max(known, key=lambda row: row[figure])
-                how = f"the most measured, at {worst['nodes']:,} nodes; no curve fits, so 10,000 are not foretold"
+                how = (
+                    f"worst measurement, at {worst['nodes']:,} nodes; no curve fits, so there is no extrapolation to "
+                    "10,000"
+                )
                 yield Goal(figure, worst[figure], bound, how)
                 continue
-            how = f"not measured: {name} misses a measured one by up to {miss:.0%}; {other:.3g} by {other_name}"
+            how = f"extrapolated by {name}, with a fit error of up to {miss:.0%}; {other_name} gives {other:.3g}"
             yield Goal(f"{figure} at {AIM:,} nodes", value, bound, how)
 
 

@@ -307,7 +307,7 @@ def measured(nodes: int, busy: float, datagram_s: float, lose: bool, paced: bool
         kernel.run_until(kernel.now + KNOWN_MAX_S, until=lambda: len(cluster.knew_s) >= witnesses)
     cpu_s = gossip_s / nodes + machine_s / LISTENERS + packets / nodes * datagram_s
     return {
-        "nodes": nodes if paced else f"{nodes}, no pace",
+        "nodes": nodes if paced else f"{nodes}, unpaced",
         "cpu_percent": round(100 * cpu_s, 3),
         "sent_bytes_s": round(sent / nodes),
         "heard_bytes_s": round(heard / nodes),
@@ -331,8 +331,10 @@ def main() -> None:
     """Print a table and the continued figures, or one line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="+", default=[250, 500, 1000, 2000, 4000])
-    parser.add_argument("--lost-up-to", type=int, default=1000, help="nodes of a cluster that loses hosts")
-    parser.add_argument("--busy", type=float, default=0.1, help="share of the nodes that change each second")
+    parser.add_argument(
+        "--lost-up-to", type=int, default=1000, help="Largest cluster in which host failures are simulated."
+    )
+    parser.add_argument("--busy", type=float, default=0.1, help="Fraction of the nodes whose load changes each second.")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     datagram_s = trio.run(datagram_cost_s)
@@ -352,7 +354,7 @@ def main() -> None:
     if options.json:
         print(json.dumps({"python": platform.python_version(), "rows": [unpaced, *rows], "goals": as_json(goals)}))
         return
-    print(f"Python {platform.python_version()}; a datagram sent and received: {datagram_s * 1e6:.0f} us")
+    print(f"Python {platform.python_version()}; sending and receiving a datagram takes {datagram_s * 1e6:.0f} us")
     for name in rows[0]:
         print(f"{name:>28}" + "".join(f"{row.get(name, '-')!s:>15}" for row in (unpaced, *rows)))
     show(goals)

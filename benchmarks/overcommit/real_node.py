@@ -157,7 +157,9 @@ def run(series: Series, cpu_milli: int, step_s: float, first: int, steps: int, h
             job = {"name": NAME, "argv": ["sh", "-c", line], "image": NAME, "network": "none"}
             job |= {"cpu_milli": MILLI, "memory_bytes": TASK_BYTES, "array": f"0-{len(series) - 1}"}
             if time.time() > begin - step_s:
-                raise SystemExit(f"the agent took more than {START_S:g} s to begin: the machine has other work")
+                raise SystemExit(
+                    f"The agent took more than {START_S:g} s to start. Run the benchmark on an idle machine."
+                )
             time.sleep(begin - step_s - time.time())
             id_ = call("/v1/jobs", job)["id"]
             time.sleep(max(0.0, begin - time.time()))
@@ -226,10 +228,14 @@ def main() -> None:
     """Print both, step by step."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path)
-    parser.add_argument("--containers", type=int, default=400, help="so many are offered; half run at once")
+    parser.add_argument(
+        "--containers", type=int, default=400, help="Number of containers to submit. About half run at once."
+    )
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--hours", type=float, default=2)
-    parser.add_argument("--cpu-milli", type=int, default=600, help="what the node has; less, and it is full earlier")
+    parser.add_argument(
+        "--cpu-milli", type=int, default=600, help="The node's CPU in millicores. A smaller node fills sooner."
+    )
     given = parser.parse_args()
     files = sorted(given.folder.iterdir())[: given.containers]
     series = [[min(100.0, float(line)) for line in path.read_text().split()] for path in files]
@@ -239,12 +245,12 @@ def main() -> None:
     history = encode_history(simulate(series, given.cpu_milli, first - STEPS_PER_DAY, STEPS_PER_DAY)[1])
     real, look_s = run(series, given.cpu_milli, step_s, first, steps, history)
     simulated, _ = simulate(series, given.cpu_milli, first, steps, history)
-    print("step  promised: node  simulated   used: node  simulated")
+    print("step committed: node  simulated   used: node  simulated")
     for step, (one, other) in enumerate(zip(real, simulated, strict=True), 1):
         print(f"{step:4}  {one[0]:14.2f}  {other[0]:9.2f}  {one[1]:11.3f}  {other[1]:9.3f}")
-    for place, what in enumerate(("promised", "used")):
+    for place, what in enumerate(("committed", "used")):
         one, other = fmean(each[place] for each in real), fmean(each[place] for each in simulated)
-        print(f"{what}: {one:.3f} cores on the mean, simulated {other:.3f}: {one / other - 1:+.1%}")
+        print(f"{what}: mean {one:.3f} cores, simulated {other:.3f}: {one / other - 1:+.1%}")
     share, size = cost(look_s)
     print(f"learning, {MANY} containers: {share:.2%} of a core, {size / 1e6:.1f} MB")
 

@@ -42,8 +42,8 @@ WORKLOADS: dict[str, Shape] = {
     "bursts of all": lambda step, _age: 3.0 if step % 97 < 2 else 1.0,
     "slow growth": lambda _step, age: 0.6 + age / STEPS_PER_DAY,
 }
-BEST = "knows the future"
-OURS = "learnt (auto), risk 0.1 %"
+BEST = "oracle"
+OURS = "learned (auto), risk 0.1 %"
 RULES: dict[str, Amount] = {
     OURS: AUTO,
     **{f"fixed ratio {ratio}": float(ratio) for ratio in (2, 3, 4, 5, 6, 7)},
@@ -136,9 +136,9 @@ def main() -> None:
     parser.add_argument("folders", nargs="+", type=Path)
     parser.add_argument("--days", type=int, default=30)
     parser.add_argument("--workload", choices=WORKLOADS, action="append")
-    parser.add_argument("--ours", action="store_true", help="our rule alone")
-    parser.add_argument("--seed", type=int, default=7, help="the first")
-    parser.add_argument("--seeds", type=int, default=1, help="how many; one run says little")
+    parser.add_argument("--ours", action="store_true", help="Run only Fofoca's rule and the oracle.")
+    parser.add_argument("--seed", type=int, default=7, help="First seed.")
+    parser.add_argument("--seeds", type=int, default=1, help="Number of seeds. Single runs are noisy.")
     parser.add_argument("--json", action="store_true")
     given = parser.parse_args()
     titles, seeds = [BEST, OURS] if given.ours else [BEST, *RULES], range(given.seed, given.seed + given.seeds)
@@ -157,8 +157,8 @@ def main() -> None:
         print(json.dumps(rows, indent=2))
         return
     for row in rows:
-        figures = f"usable {row['usable']:5.2f} ({row['of_best']:4.0%}, least {row['of_best_least']:4.0%})"
-        risk = f"over {row['over']:7.3%} of the time (most {row['over_most']:.3%})"
+        figures = f"usable {row['usable']:5.2f} ({row['of_best']:4.0%}, min {row['of_best_least']:4.0%})"
+        risk = f"over {row['over']:7.3%} of the time (max {row['over_most']:.3%})"
         print(f"{row['workload']:14} {row['rule']:26} {figures}   {risk}")
 
 

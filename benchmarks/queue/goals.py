@@ -23,7 +23,7 @@ class Goal(NamedTuple):
     def __str__(self) -> str:
         """One line."""
         word, relation = "met" if self.met else "MISSED", "at least" if self.at_least else "at most"
-        return f"{word:8}{self.what}: {_text(self.ours)}, to be {relation} {_text(self.bound)} ({self.of})"
+        return f"{word:8}{self.what}: {_text(self.ours)}, should be {relation} {_text(self.bound)} ({self.of})"
 
 
 def _text(value: float) -> str:

@@ -34,10 +34,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--jobs", type=int, default=1000)
     parser.add_argument("--connections", type=int, default=32)
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     with lab(3, 16, "process") as client:
-        rows = {"each for itself": measured(client, options.jobs, options.connections)}
+        rows = {"local": measured(client, options.jobs, options.connections)}
         subprocess.run([command(), "cluster", "protect"], check=True, stdout=subprocess.DEVNULL)
         while not _is_protected():
             time.sleep(0.5)
@@ -65,7 +65,7 @@ def measured(client: Client, jobs: int, connections: int) -> Row:
     array_ms = took_ms(lambda: client.ended(client.submit(job(["/bin/true"], array=f"0-{SHORT - 1}"))))
     return {
         "lone, ms": statistics.median(lone),
-        "lone, ms, 9 of 10": percentile(lone, 0.9),
+        "lone, p90 ms": percentile(lone, 0.9),
         "several, jobs/s": jobs / several_ms * 1000,
         f"array of {ARRAY:,} accepted, ms": accepted(ARRAY, 3)["accepted_ms"],
         "start, ms": statistics.median(starts),

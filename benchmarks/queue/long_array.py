@@ -20,7 +20,7 @@ def main() -> None:
     with lab(2, CPUS, "process") as client:
         run_array(client, tasks // 10, {})
         before = [agent.memory_info().rss for agent in agents()]
-        print(f"{tasks:,} tasks, {run_array(client, tasks, {}):.0f} a second")
+        print(f"{tasks:,} tasks, {run_array(client, tasks, {}):.0f} per second")
         for name, agent, had in zip(("home", "node"), agents(), before, strict=True):
             print(f"{name}: {had / 2**20:.1f} MiB before, {agent.memory_info().rss / 2**20:.1f} after")
 

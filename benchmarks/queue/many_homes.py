@@ -120,10 +120,10 @@ def main() -> None:
     """Print a table, or one line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--rows", default=",".join(ROWS).replace(", ", "; "), help="rows, parted by commas")
-    parser.add_argument("--jobs", type=int, default=3000, help="only so many of the trace")
-    parser.add_argument("--whole", action="store_true", help="all of it")
-    parser.add_argument("--at-once", type=int, default=2, help="rows at once")
+    parser.add_argument("--rows", default=",".join(ROWS).replace(", ", "; "), help="Comma-separated rows to run.")
+    parser.add_argument("--jobs", type=int, default=3000, help="Number of jobs to replay.")
+    parser.add_argument("--whole", action="store_true", help="Replay the whole trace.")
+    parser.add_argument("--at-once", type=int, default=2, help="Number of rows to run in parallel.")
     options = parser.parse_args()
     need(KTH)
     jobs = 1_000_000 if options.whole else options.jobs

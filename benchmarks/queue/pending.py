@@ -99,14 +99,14 @@ def machine_rows(jobs: int) -> dict[str, list[float]]:
     settle_memory()
     searches = Searches()
     turns_ms = Line(jobs).turns_ms
-    return {"turns of the machine": turns_ms, "searches for garbage": searches.end(), "the same by Python": as_python}
+    return {"scheduler events": turns_ms, "GC, agent settings": searches.end(), "GC, Python defaults": as_python}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--jobs", type=int, default=100_000)
     parser.add_argument("--seconds", type=float, default=10.0)
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     with lab(1, CPUS, "process") as client:
         begin = time.monotonic()
@@ -120,7 +120,7 @@ def main() -> None:
         ended.set()
         churn.join()
         cpu_share = (agents_cpu_s() - cpu_s) / options.seconds
-    rows = {"nothing moves": quiet_ms, "room comes free": busy_ms, **machine_rows(options.jobs)}
+    rows = {"idle queue": quiet_ms, "with churn": busy_ms, **machine_rows(options.jobs)}
     report(len(ids), taken_per_s, rows, cpu_share, options.json)
 
 
@@ -158,16 +158,16 @@ def report(count: int, taken_per_s: float, rows: dict[str, list[float]], cpu_sha
         for what, times in rows.items()
     }
     goals = [
-        Goal("answers while room comes free, p99 ms", table["room comes free"]["p99_ms"], 20, "the target"),
-        Goal("the slowest of them, ms", table["room comes free"]["slowest_ms"], 100, "the target"),
-        Goal("a search for garbage, slowest ms", table["searches for garbage"]["slowest_ms"], 20, "the target"),
-        Goal("a pass, slowest ms", table["turns of the machine"]["slowest_ms"], 50, "the target"),
+        Goal("API latency with churn, p99 ms", table["with churn"]["p99_ms"], 20, "the target"),
+        Goal("API latency with churn, slowest ms", table["with churn"]["slowest_ms"], 100, "the target"),
+        Goal("garbage collection, slowest ms", table["GC, agent settings"]["slowest_ms"], 20, "the target"),
+        Goal("scheduling pass, slowest ms", table["scheduler events"]["slowest_ms"], 50, "the target"),
     ]
     if in_json:
         figures = {"waiting": count, "taken_per_s": taken_per_s, "cpu_share": cpu_share, **table}
         print(json.dumps({**figures, "goals": as_json(goals)}))
         return
-    print(f"{count:,} jobs wait, taken at {taken_per_s:,.0f}/s; the agent's CPU while room comes free {cpu_share:.0%}")
+    print(f"{count:,} pending jobs, submitted at {taken_per_s:,.0f}/s; agent CPU with churn: {cpu_share:.0%}")
     for what, row in table.items():
         print(f"{what:22}" + "   ".join(f"{name} {value:.1f}" for name, value in row.items()))
     show(goals)

@@ -358,7 +358,7 @@ def goals(parts: dict[str, list[Row]]) -> list[Goal]:
     for what in ("engine_per_s", "engine_array_per_s", "view_per_s", "view_array_per_s"):
         goals.append(Goal(f"10,000 nodes, {what}", large[what], 100_000, "the target", True))
     for row in parts["growth"][1:]:
-        goals.append(Goal(f"growth to {row['nodes']:,} nodes", row["growth"], row["log_growth"], "of the logarithm"))
+        goals.append(Goal(f"growth to {row['nodes']:,} nodes", row["growth"], row["log_growth"], "logarithmic growth"))
     others = {row["policy"]: row for row in parts["rivals"]}
     if others:
         per_s = 1.1 * others["numpy best fit"]["per_s_1523_nodes"]
@@ -366,9 +366,11 @@ def goals(parts: dict[str, list[Row]]) -> list[Goal]:
         goals.append(Goal("1,523 nodes, decisions/s", ours, per_s, "1.1 x numpy best fit", True))
         least = min(row["over_bound_pct"] for row in others.values())
         most = max(row["first_reject_cpu_pct"] for row in others.values())
-        goals.append(Goal("residue, nodes over the bound, %", best["residue"]["over_bound_pct"], least, "rivals' best"))
+        goals.append(
+            Goal("residue, nodes over the bound, %", best["residue"]["over_bound_pct"], least, "best baseline")
+        )
         ours = best["residue"]["first_reject_cpu_pct"]
-        goals.append(Goal("residue, CPU at the first reject, %", ours, most, "rivals' best", True))
+        goals.append(Goal("residue, CPU at the first reject, %", ours, most, "best baseline", True))
     return goals
 
 
@@ -385,9 +387,9 @@ def table(title: str, rows: list[Row]) -> None:
 def main() -> None:
     """Measure, and print tables or one line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--json", action="store_true", help="one line of JSON")
-    parser.add_argument("--seeds", type=int, default=3, help="random orders of arrival to average over")
-    parser.add_argument("--numpy", default=sys.executable, help="a Python that can import numpy, for the rivals")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
+    parser.add_argument("--seeds", type=int, default=3, help="Number of random arrival orders to average.")
+    parser.add_argument("--numpy", default=sys.executable, help="Python interpreter with numpy, for the baselines.")
     options = parser.parse_args()
     parts = {
         "speed": list(speed()),

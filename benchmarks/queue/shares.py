@@ -91,7 +91,7 @@ def profiled(title: str, tasks: int, roots: list[psutil.Process]) -> Iterator[No
     samples = Counter(each.program for each in seen if not each.starts and begin_s <= each.at_s <= end_s)
     shares = {program: count * SAMPLE_MS / tasks for program, count in samples.most_common()}
     rest_ms = (end_s - begin_s) * 1000 * len(os.sched_getaffinity(0)) / tasks - sum(shares.values())
-    show(f"{title}, {tasks / (end_s - begin_s):.0f} a second", shares)
+    show(f"{title}, {tasks / (end_s - begin_s):.0f} per second", shares)
     print(f"  {'(idle, or others)':34}{rest_ms:6.2f}")
 
 
@@ -127,8 +127,8 @@ def sites() -> None:
         started = (each for each in seen if each.starts and begin_s <= each.at_s <= end_s)
         moments = [next(each.at_s for each in started if each.program.startswith(name)) for name in SITE_PROGRAMS]
         rounds.append([1000 * (to - since) for since, to in zip([begin_s, *moments], [*moments, end_s], strict=True)])
-    names = [f"until {name}" for name in (*SITE_PROGRAMS, "the answer")]
-    show("a site nobody knew", dict(zip(names, map(statistics.median, zip(*rounds, strict=True)), strict=True)))
+    names = [f"until {name}" for name in (*SITE_PROGRAMS, "the response")]
+    show("cold start of a new site", dict(zip(names, map(statistics.median, zip(*rounds, strict=True)), strict=True)))
 
 
 def main() -> None:

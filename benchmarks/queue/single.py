@@ -43,7 +43,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--runtimes", default="process,lxc")
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     times: Times = {}
     if "process" in options.runtimes:
@@ -70,7 +70,7 @@ def processes(rounds: int) -> Times:
         client = stack.enter_context(lab(3, 16, "process"))
         ways = {"fofoca, process": lambda: dated(client)}
         if why := slurm.missing():
-            print(f"left out: Slurm: {why}", file=sys.stderr)
+            print(f"skipping Slurm: {why}", file=sys.stderr)
         else:
             rival = stack.enter_context(slurm.slurm(3, 16))
             ways["srun"] = lambda: rival.srun() * 1000

@@ -128,7 +128,7 @@ class Slurm:
                 time.sleep(0.02)
                 done += sum(1 for line in lines if DONE.search(line))
         if done < count:
-            raise SystemExit(f"Slurm ended {done} of {count} jobs within {JOB_TIMEOUT_S:g} s")
+            raise SystemExit(f"Slurm finished only {done} of {count} jobs within {JOB_TIMEOUT_S:g} s.")
         return time.monotonic() - begin
 
     def srun(self) -> float:
@@ -221,4 +221,4 @@ def _wait_until_idle(env: Mapping[str, str], nodes: int) -> None:
         if f"idle {nodes}" in seen.stdout.splitlines():
             return
         time.sleep(0.3)
-    raise SystemExit("Slurm did not come up; is something else on its ports?")
+    raise SystemExit("Slurm did not start. Check whether another process is using its ports.")

@@ -171,7 +171,7 @@ def main() -> None:
     rows.append(argmax(10, options.jobs, requests))
     goals = [
         Goal("refusals per placement", rows[1][REFUSALS], 0.1, f"argmax {rows[-1][REFUSALS]}"),
-        Goal("the same at the pace of 10,000 nodes", rows[3][REFUSALS], 0.1, f"argmax {rows[-1][REFUSALS]}"),
+        Goal("the same at the report rate of 10,000 nodes", rows[3][REFUSALS], 0.1, f"argmax {rows[-1][REFUSALS]}"),
         Goal("unplaced", rows[1]["unplaced"], rows[0]["unplaced"], "one home"),
     ]
     if options.json:

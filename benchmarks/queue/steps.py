@@ -56,12 +56,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--calls", type=int, default=30)
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     with ours() as (run, folder):
         rows = {"fofoca": measured(run, folder, options)}
     if why := slurm.missing():
-        print(f"left out: Slurm: {why}", file=sys.stderr)
+        print(f"skipping Slurm: {why}", file=sys.stderr)
     else:
         with slurm.slurm(1, CPUS) as rival:
             rows["slurm"] = measured(rival.run, rival.folder, options)
@@ -123,7 +123,7 @@ def goals(rows: dict[str, Row]) -> list[Goal]:
     """A hundred steps a second, and answers before one wonders."""
     row = rows["fofoca"]
     goals = [
-        Goal("steps a second", row["steps_per_s"], 100, "the target", at_least=True),
+        Goal("steps per second", row["steps_per_s"], 100, "the target", at_least=True),
         Goal("squeue, ms", row["squeue_ms"], 60, "the target"),
     ]
     if "slurm" in rows:

@@ -38,7 +38,7 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=3000)
     parser.add_argument("--connections", type=int, default=64)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     jobs, connections, rounds = options.jobs, options.connections, options.rounds
     rows: dict[str, Row] = {}
@@ -53,7 +53,7 @@ def main() -> None:
         rows["array of 100,000"] = accepted(100_000, rounds)
         rows["array of 1,000,000"] = accepted(1_000_000, 1)
     if why := slurm.missing():
-        print(f"left out: Slurm: {why}", file=sys.stderr)
+        print(f"skipping Slurm: {why}", file=sys.stderr)
     else:
         with slurm.slurm(1, 16) as rival:
             rows["slurm, C API"] = summary([rival.submit_held(1000) for _ in range(rounds)])

@@ -89,8 +89,8 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=1000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--runtimes", default="process,lxc,sbatch")
-    parser.add_argument("--hyperqueue", metavar="PYTHON", help="a Python that can import hyperqueue")
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--hyperqueue", metavar="PYTHON", help="Python interpreter with the hyperqueue package.")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     rows: dict[str, Row] = {}
     runtimes = options.runtimes.split(",")
@@ -99,7 +99,7 @@ def main() -> None:
         rows |= measure(options.jobs, options.rounds)
     if "sbatch" in runtimes:
         if why := slurm.missing():
-            print(f"left out: Slurm: {why}", file=sys.stderr)
+            print(f"skipping Slurm: {why}", file=sys.stderr)
         else:
             with slurm.slurm(SBATCH_NODES, CPUS) as rival:
                 rows["slurm"] = summary([options.jobs / rival.array(options.jobs) for _ in range(options.rounds)])

@@ -73,7 +73,7 @@ def start(checkout: Path | None) -> Cost:
                 if READY.search(line):
                     break
             else:
-                raise SystemExit(f"{checkout}: the agent ended\n{''.join(told)}")
+                raise SystemExit(f"The agent of {checkout} exited before it was ready:\n{''.join(told)}")
             ready_s = time.perf_counter() - began_s
             cpu_ms = cpu_ms_of(process.pid)
             time.sleep(REST_S)
@@ -103,7 +103,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", type=int, default=10)
     parser.add_argument("--beside", type=Path, nargs="*", default=[], metavar="CHECKOUT")
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     compared: dict[str, Path | None] = {"trio, idle": None, "agent": ROOT}
     compared |= {f"agent of {path}": path.resolve() for path in options.beside}

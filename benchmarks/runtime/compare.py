@@ -57,7 +57,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--many", type=int, default=48)
     parser.add_argument("--ways", default=",".join((AGENTS, RUNTIME, RAW, *RIVALS)))
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     wanted = options.ways.split(",")
     missing = [name for name in wanted if name in PROGRAMS and shutil.which(PROGRAMS[name]) is None]

@@ -55,7 +55,7 @@ def timed(command: Sequence[object], env: dict[str, str] | None = None) -> Took:
     done = subprocess.run(list(map(str, command)), env=env, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     end = time.monotonic_ns()
     if done.returncode:
-        raise SystemExit(f"{command[0]} ended with {done.returncode}: {done.stderr.decode()[-400:]}")
+        raise SystemExit(f"{command[0]} exited with status {done.returncode}: {done.stderr.decode()[-400:]}")
     return Took((int(done.stdout) - begin) / 1e6, (end - begin) / 1e6)
 
 
@@ -66,7 +66,7 @@ def make_stamp_image(path: Path) -> Path:
     source.write_text(STAMP_SOURCE)
     compiler = shutil.which("gcc") or shutil.which("tcc")
     if compiler is None:
-        raise SystemExit("this benchmark needs a C compiler (package gcc or tcc)")
+        raise SystemExit("This benchmark requires a C compiler. Install gcc or tcc.")
     subprocess.run([compiler, "-static", "-o", path / "bin/stamp", source], check=True)
     return path
 
@@ -200,7 +200,7 @@ def _wait_until(condition: Callable[[], bool], deadline_s: float = 30.0) -> None
     end = time.monotonic() + deadline_s
     while not condition():
         if time.monotonic() > end:
-            raise SystemExit("a rival did not come up in time")
+            raise SystemExit("The container daemon did not start in time.")
         time.sleep(0.1)
 
 

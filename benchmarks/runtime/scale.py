@@ -48,10 +48,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--containers", type=int, default=300)
     parser.add_argument(
-        "--rounds", type=int, default=10, help="of eight at a time; of one at a time four times as many"
+        "--rounds", type=int, default=10, help="Rounds of eight starts. Single starts use four times as many."
     )
-    parser.add_argument("--network", action="store_true", help="with a veth pair on a bridge")
-    parser.add_argument("--json", action="store_true", help="one line, medians alone")
+    parser.add_argument("--network", action="store_true", help="Attach containers to a bridge with a veth pair.")
+    parser.add_argument("--json", action="store_true", help="Print the medians as one line of JSON.")
     options = parser.parse_args()
     top = Path(tempfile.mkdtemp(prefix="fofoca-bench."))
     top.chmod(0o711)

@@ -38,8 +38,8 @@ Times = dict[str, list[float]]
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=40)
-    parser.add_argument("--network", action="store_true", help="with a veth pair on a bridge")
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--network", action="store_true", help="Attach containers to a bridge with a veth pair.")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     top = Path(tempfile.mkdtemp(prefix="fofoca-bench."))
     top.chmod(0o711)
@@ -134,7 +134,7 @@ async def run_raw(runtime: LxcRuntime, container: ContainerSpec) -> tuple[float,
 def make_image(path: Path) -> Path:
     busybox = shutil.which("busybox")
     if busybox is None:
-        raise SystemExit("this benchmark needs busybox (package busybox-static)")
+        raise SystemExit("This benchmark requires busybox. Install busybox-static.")
     for name in ("bin", "dev", "proc", "sys", "tmp", "etc"):
         (path / name).mkdir(parents=True)
     (path / "tmp").chmod(0o1777)

@@ -41,7 +41,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=30)
     parser.add_argument("--jobs", type=int, default=500)
     parser.add_argument("--network", choices=("bridge", "none"), default="bridge")
-    parser.add_argument("--json", action="store_true", help="one line")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as folder:
         top = Path(folder)

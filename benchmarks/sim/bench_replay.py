@@ -245,10 +245,10 @@ PARTS: dict[str, Callable[[Path], Iterator[Row]]] = {
 def main() -> None:
     """Run the parts and print a table, or one line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--json", action="store_true", help="print one line of JSON")
-    parser.add_argument("--only", default=",".join(PARTS), help=f"which of {', '.join(PARTS)}")
-    parser.add_argument("--pyss", type=Path, help="a checkout of pyss, to run the same jobs")
-    parser.add_argument("--pyss-python", default="python2", help="the Python 2 that runs it")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
+    parser.add_argument("--only", default=",".join(PARTS), help=f"Comma-separated parts to run: {', '.join(PARTS)}.")
+    parser.add_argument("--pyss", type=Path, help="Checkout of pyss to compare with.")
+    parser.add_argument("--pyss-python", default="python2", help="Python 2 interpreter for pyss.")
     options = parser.parse_args()
     Rival.folder, Rival.python = options.pyss.absolute() if options.pyss else None, options.pyss_python
     if Rival.folder is not None and not (Rival.folder / "src" / "run_simulator.py").exists():

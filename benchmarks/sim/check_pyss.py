@@ -69,9 +69,9 @@ def theirs(folder: Path, python: str, policy: str, work: Workload, processors: i
 def main() -> int:
     """Compare all, and say for each how many starts differ."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("pyss", type=Path, help="a checkout of pyss")
-    parser.add_argument("--pyss-python", default="python2", help="the Python 2 that runs it")
-    parser.add_argument("--models", type=int, default=3, help="how many models to play besides the trace")
+    parser.add_argument("pyss", type=Path, help="Checkout of pyss.")
+    parser.add_argument("--pyss-python", default="python2", help="Python 2 interpreter for pyss.")
+    parser.add_argument("--models", type=int, default=3, help="Number of synthetic workloads.")
     options = parser.parse_args()
     differing = 0
     for work, processors in workloads(options.models):
@@ -82,7 +82,7 @@ def main() -> int:
                 wrong = sum(mine != start for mine, start in zip(ours, other, strict=True))
                 differing += wrong
                 told = f"{work.name:34} {processors:5} {policy:13}{'clairvoyant' if clairvoyant else '':12}"
-                print(f"{told}{len(work):7} jobs, {wrong} start at another time", flush=True)
+                print(f"{told}{len(work):7} jobs, {wrong} start times differ", flush=True)
     return int(differing > 0)
 
 

@@ -133,7 +133,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--jobs", type=int, default=25_000)
     parser.add_argument("--load", type=float, default=1.0)
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="where the site's files and its page stay")
+    parser.add_argument(
+        "--keep", type=Path, metavar="FOLDER", help="Directory in which to keep the site's files and report."
+    )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="fofoca-bench-") as scratch:
         folder = options.keep or Path(scratch)

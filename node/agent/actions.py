@@ -99,9 +99,15 @@ class ActionHandlers:
 def _log_orphans(change: OrphansChanged) -> None:
     named = first_of([str(each) for each in change.ids], ORPHANS_NAMED_MAX)
     if change.grace_s is None:
-        log.info("their home knows these tasks again", home=change.home, count=len(change.ids), tasks=named)
+        log.info(
+            "orphaned tasks were recognized by their home node again",
+            home=change.home,
+            count=len(change.ids),
+            tasks=named,
+        )
     else:
         log.warning(
-            "the home of these tasks began anew without knowing them: they end unless its old ledger returns in time",
+            "these tasks are orphaned because their home node restarted without a record of them; they will be stopped "
+            "unless its previous ledger is restored in time",
             home=change.home, count=len(change.ids), tasks=named, end_in_s=change.grace_s,
         )  # fmt: skip

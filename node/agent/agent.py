@@ -93,7 +93,9 @@ def run(config: AgentConfig, first_start: Path | None = None) -> None:
             except BaseExceptionGroup as errors:
                 if errors.subgroup(LedgerTaken) is None:
                     raise
-                log.warning("others have this home's record in etcd; this node starts anew to take its jobs back")
+                log.warning(
+                    "another node took over this node's ledger in etcd; restarting the agent to reclaim its jobs"
+                )
                 continue
             if agent.name_kept:
                 config = config.named(agent.name_kept)
@@ -125,7 +127,7 @@ def _explained(error: BaseException) -> BaseException:
     if isinstance(error, ContainerError | NetworkError | SchedulerError):
         return AgentFailed(str(error))
     if isinstance(error, Exception) and not isinstance(error, NodeError):
-        log.exception("ended by an error of its own")
+        log.exception("the agent stopped because of an internal error")
     return error
 
 
@@ -149,9 +151,11 @@ async def reconciled(rows: Content, containers: Iterable[Allocation], ledger: Le
     if not lost and not elsewhere:
         return rows
     if lost:
-        log.warning("containers go on that the ledger does not know", containers=" ".join(lost))
+        log.warning("found running containers that are not in the ledger", containers=" ".join(lost))
     if elsewhere:
-        log.warning("the ledger is a copy and knows containers that are not here", containers=" ".join(elsewhere))
+        log.warning(
+            "the ledger is a copy and lists containers that are not on this host", containers=" ".join(elsewhere)
+        )
     changes = [Put(ALLOCATIONS, key, value) for key, value in lost.items()]
     await ledger.commit([*changes, *(Delete(ALLOCATIONS, key) for key in elsewhere)])
     left = {key: value for key, value in rows.get(ALLOCATIONS, {}).items() if key not in elsewhere}
@@ -164,7 +168,7 @@ async def _settle_boot(boot: BootRecord, driver: SchedulerDriver) -> None:
     try:
         await trio.to_thread.run_sync(boot.settle)
     except OSError as error:
-        log.warning("this boot of the host can't be recorded; a restarted agent tries again", why=str(error))
+        log.warning("cannot record the host's boot id; the agent will retry at its next start", why=str(error))
 
 
 async def _post_held_until(record: HomeRecord, driver: SchedulerDriver) -> None:
@@ -232,7 +236,7 @@ class Agent:
                     await self._run(record, reserve)
                     nursery.cancel_scope.cancel()
         if not self.name_kept:
-            log.info("stopped; containers run on")
+            log.info("agent stopped; containers keep running")
 
     async def run_stand_in(self) -> None:
         """Carry on a lost home's jobs on another node until the home is back; LedgerLocked if another agent does."""
@@ -269,10 +273,13 @@ class Agent:
     async def _run(self, record: HomeRecord, reserve: SpaceReserve) -> None:
         """Start in three steps, each of which uses the one before, then serve, then say goodbye."""
         rows = await record.load()
-        check_rows(rows, f"this home's record in {record.where}")
+        check_rows(rows, f"this node's ledger in {record.where}")
         other_name = "" if self._stands_at else known_as(self._config, rows)
         if other_name and not self._config.node.name:
-            log.warning("this host has another name now; its node keeps its own until what it has ended", it=other_name)
+            log.warning(
+                "the host was renamed; the node keeps its previous name until its jobs and tasks have finished",
+                it=other_name,
+            )
             self.name_kept = other_name
             return
         base = await self._assembly.base(record, reserve, self._protected)
@@ -427,7 +434,9 @@ class Agent:
         await members.outnumbered.wait()
         number = members.number
         if self._config.node.number:
-            raise IdentityTaken("node.number", number, "another living node has it: give this one a number of its own")
+            raise IdentityTaken(
+                "node.number", number, "Another running node has this number. Set a different number for this node."
+            )
         self.number_lost = number
         self._stop.set()
 
@@ -438,8 +447,10 @@ class Agent:
             return
         assert gossip.taken_at is not None
         where = join_address(*gossip.taken_at)
-        why = f"another node of this name is alive at {where}: give one of them a name of its own, and an empty"
-        raise IdentityTaken("node.name", self._name, f"{why} node.data_dir if its own is a copy")
+        why = f"Another node with this name is running at {where}. Rename one of the two nodes."
+        raise IdentityTaken(
+            "node.name", self._name, f"{why} If its data directory is a copy, also give it an empty node.data_dir."
+        )
 
     async def _say_goodbye(self, driver: SchedulerDriver, gossip: GossipService) -> None:
         with trio.move_on_after(STOP_TIMEOUT_S):

@@ -156,5 +156,5 @@ def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | No
 
 
 def _tell_first_use(events: ClusterEvents, claims: Claims) -> None:
-    text = f"token {claims.id} of {claims.name} (role {claims.role}) is used for the first time"
+    text = f"token {claims.id} of {claims.name} (role {claims.role}) was used for the first time"
     events.own.tell([Notice(NoticeKind.TOKEN_USED, text, by=claims.name, key=claims.id)])

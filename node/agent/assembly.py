@@ -253,7 +253,10 @@ class Assembly:
         return NewWorkCheck(disk, self._nothing_new if self._stands_at else record.trouble)
 
     def _nothing_new(self) -> NodeError:
-        return Busy(f"node {self._stands_at} only stands in for {self._name} and takes nothing new; ask another node")
+        return Busy(
+            f"Node {self._stands_at} has only taken over the existing jobs of {self._name} and accepts no new work in "
+            "its name. Send the request to another node."
+        )
 
     # --- the scheduler and its driver
 

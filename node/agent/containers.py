@@ -94,7 +94,8 @@ class NodeContainers:
         )
         if settings.kind == "auto" and runtime.name != "lxc":
             log.warning(
-                "containers by LXC can't run here, so tasks are plain processes", why="; ".join(lxc_obstacles())
+                "LXC containers are not available on this host; tasks will run as plain processes",
+                why="; ".join(lxc_obstacles()),
             )
         return runtime
 
@@ -189,7 +190,7 @@ class NodeContainers:
         try:
             await trio.to_thread.run_sync(user_programs.offer, folder, library)
         except (NodeError, OSError) as error:
-            log.warning("users of this host have no programs of ours", why=str(error))
+            log.warning("cannot install the fofoca and Slurm commands for this host's users", why=str(error))
 
     def _limiter(self, base: BaseParts) -> Limiter:
         runtime, pool = base.runtime, None

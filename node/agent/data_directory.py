@@ -81,10 +81,18 @@ def _prepare_folder(path: Path, mode: int) -> None:
         path.mkdir(mode=mode, parents=True, exist_ok=True)
         status = path.lstat()
     except OSError as error:
-        raise HostError(f"data directory {path}: {error.strerror}; choose one this user can write") from error
+        raise HostError(
+            f"Cannot create the data directory {path}: {error.strerror}. "
+            "Set node.data_dir to a path that this user can write."
+        ) from error
     if not stat.S_ISDIR(status.st_mode):
-        raise HostError(f"data directory {path}: is not a directory; links are not followed here")
+        raise HostError(
+            f"The data directory {path} is not a directory. Symbolic links are not followed, so use the real path."
+        )
     if status.st_uid != os.geteuid():
-        raise HostError(f"data directory {path}: belongs to uid {status.st_uid}, the agent runs as {os.geteuid()}")
+        raise HostError(
+            f"The data directory {path} belongs to uid {status.st_uid}, but the agent runs as uid {os.geteuid()}. "
+            "Change its owner, or run the agent as that user."
+        )
     if stat.S_IMODE(status.st_mode) != mode:
         path.chmod(mode)

@@ -88,9 +88,9 @@ class StandIns:
     async def _stand_in(self, home: str) -> None:
         try:
             config = stand_in_config(self._config, home, self._gossip_address())
-            log.info("standing in for a home that failed", home=home)
+            log.info("taking over for a failed home node", home=home)
             await self._carry_on(config)
-            log.info("no longer standing in: the home is back, or was removed", home=home)
+            log.info("failover finished: the home node has returned or was removed", home=home)
         except Exception as error:  # noqa: BLE001 (whatever ends a stand-in must not end the node)
             leaf = _first_leaf(error)
             if isinstance(leaf, LedgerElsewhere):
@@ -156,11 +156,11 @@ def _free_ports(host: str, count: int) -> list[int]:
 
 def _tell(home: str, error: BaseException) -> None:
     if isinstance(error, LedgerLocked | LedgerElsewhere):
-        log.info("not standing in", home=home, why=str(error))
+        log.info("not taking over for the home node", home=home, why=str(error))
     elif isinstance(error, NodeError | OSError):
-        log.warning("can't stand in for a home", home=home, why=str(error))
+        log.warning("cannot take over for the home node", home=home, why=str(error))
     else:
-        log.exception("a stand-in ended by an error of its own", home=home)
+        log.exception("a failover agent stopped because of an internal error", home=home)
 
 
 def _first_leaf(error: BaseException) -> BaseException:

@@ -80,8 +80,9 @@ async def check_name(config: AgentConfig, gossip: GossipService, other_name: str
         raise IdentityTaken(
             "node.name",
             config.node_name,
-            f"another node of this name is alive at {join_address(*known.alive_at)}: give this host a name of its own,"
-            " and an empty node.data_dir if its own is a copy; if it is to take the other's place, stop that one first",
+            f"Another node with this name is running at {join_address(*known.alive_at)}. Give this host a different "
+            "name, and an empty node.data_dir if its data directory is a copy. "
+            "To replace the other node, stop it first.",
         )
     if former not in ("", config.node_name) and not in_etcd:
         original = (await gossip.ask_about(former)).alive_at
@@ -89,22 +90,23 @@ async def check_name(config: AgentConfig, gossip: GossipService, other_name: str
             raise IdentityTaken(
                 "node.data_dir",
                 str(config.data_dir),
-                f"it is a copy of node {former}'s, which is alive at {join_address(*original)}: "
-                "give this node an empty one",
+                f"It is a copy of the data directory of node {former}, which is running at {join_address(*original)}. "
+                "Give this node an empty directory.",
             )
     if other_name:
         raise IdentityTaken(
             "node.name",
             config.node_name,
-            f"expected {other_name}: others know the unfinished jobs and tasks in {config.data_dir} by that name;"
-            " change it when they have ended, and give a node that is another one an empty node.data_dir",
+            f"Use {other_name}, because the unfinished jobs and tasks in {config.data_dir} are registered under that "
+            "name. Rename the node after they have finished. If this is a different node, give it an empty "
+            "node.data_dir.",
         )
     if int(known.state.get(NEWEST, b"0")) > newest:
-        return "other nodes know of newer jobs of this node than its ledger does"
+        return "other nodes have seen jobs of this node that are newer than its ledger"
     if known.boot_epoch <= (last_boot if former == config.node_name else 0):
         return ""
     when = format_time(known.boot_epoch)
-    return f"other nodes know of a start of this node on {when}, and its ledger does not"
+    return f"other nodes saw this node start on {when}, but its ledger has no record of that start"
 
 
 class NodeNumber(msgspec.Struct, frozen=True):
@@ -154,7 +156,11 @@ class HomeIdentity:
         self._never_started = self._take_first_start() and not before
         configured = self._config.node.number
         if configured and before not in (0, configured) and self._rows.get(JOBS):
-            raise InvalidConfig("node.number", configured, f"expected {before}: the ids of this home's jobs have it")
+            raise InvalidConfig(
+                "node.number",
+                configured,
+                f"Use {before}, because the ids of this node's existing jobs contain that number.",
+            )
         if not before:
             await self._learn(members, boot_epoch, wait=not configured)
         if number := configured or (before if before != but else 0):
@@ -178,7 +184,7 @@ class HomeIdentity:
     def next_timeline(self, number: NodeNumber, members: Members) -> BeginTimeline | None:
         """Return the timeline to begin, if there is reason to. Raises ClockUnset."""
         if why := self._evidence(number, members).why_new_timeline():
-            log.warning("ids of new jobs go on above all that may have been given out before", why=why)
+            log.warning("new job ids will skip ahead of all ids that may have been issued before", why=why)
             sequence = first_sequence(time.time(), number.now, last_sequence(self._rows, number.now), random.random())
             elsewhere = not self._in_etcd and self.witness.from_elsewhere
             return BeginTimeline(secrets.token_hex(4), sequence, elsewhere)
@@ -211,7 +217,7 @@ class HomeIdentity:
 
     def _known(self, number: int, members: Members) -> str:
         if name := members.homes.holder(number):
-            return f"the ledger is empty, and {name} gave out job ids under this node's number, {number}"
+            return f"the ledger is empty, and {name} has issued job ids with this node's number, {number}"
         return self._earlier
 
     @property
@@ -230,7 +236,7 @@ class HomeIdentity:
 
     def _copied(self) -> str:
         if self.witness.missing:
-            return "the ledger was put into a directory that has nothing else of its home's"
+            return "the ledger was placed in a directory that has none of the node's other files"
         return self.witness.copied()
 
     def _take_first_start(self) -> bool:
@@ -248,10 +254,10 @@ class HomeIdentity:
         if self._used_before:
             return "its data directory was used before"
         if any(True for _ in naming(self._config.data_dir / "containers")):
-            return "containers of an earlier one run on this host"
+            return "containers of a previous agent are running on this host"
         root = self._config.runtime.cgroup_root
         if self._config.runtime.kind != "process" and cgroups.Cgroups(root).names():
-            return f"control groups of an earlier one's containers are there, below {root}"
+            return f"cgroups of a previous agent's containers exist below {root}"
         return ""
 
     async def settle(self, number: NodeNumber) -> None:
@@ -260,7 +266,10 @@ class HomeIdentity:
             newest = last_sequence(self._rows, number.now)
             await trio.to_thread.run_sync(self.witness.renew, newest, number.now)
         except OSError as error:
-            log.warning("it can't be written down that this ledger is whole; the next start doubts it", why=str(error))
+            log.warning(
+                "cannot record that the ledger is complete; the next start will treat it as possibly outdated",
+                why=str(error),
+            )
 
     async def tell_newest(self, gossip: GossipService) -> None:
         """Let others know how far the ledger has come."""
@@ -281,5 +290,5 @@ class HomeIdentity:
         if not by:
             return None
         self._began = ""
-        log.warning("ids of new jobs go on above those that were given out before", by=by)
+        log.warning("new job ids will skip ahead of the ids that were issued before", by=by)
         return BeginTimeline(secrets.token_hex(4), first_sequence(time.time(), members.number))

@@ -79,11 +79,17 @@ def _service_pool(config: AgentConfig, containers: Iterable[IPv4Network | IPv6Ne
     try:
         network = ip_network(pool)
     except ValueError as error:
-        raise NetworkError(f"network.service_pool is {pool}: {error}") from None
+        raise NetworkError(
+            f"network.service_pool: {pool!r} is not valid: {error}. Use a network such as 10.96.0.0/12."
+        ) from None
     if network.num_addresses < POOL_SIZE_MIN:
-        raise NetworkError(f"network.service_pool is {pool}; it should be /16 or larger, such as 10.96.0.0/12")
+        raise NetworkError(
+            f"network.service_pool: {pool!r} is too small. Use a /16 or a larger network, such as 10.96.0.0/12."
+        )
     if taken := next((each for each in containers if each.overlaps(network)), None):
-        raise NetworkError(f"network.service_pool is {pool}, but containers have addresses of {taken}; choose another")
+        raise NetworkError(
+            f"network.service_pool: {pool!r} overlaps the container address pool {taken}. Choose another network."
+        )
     return pool
 
 
@@ -145,6 +151,6 @@ async def _serve_names(
         port = await resolver.listen(network.gateways, nursery)
         await trio.to_thread.run_sync(network.answer_names_at, port)
     except (OSError, NetworkError) as error:
-        log.error("no names for tasks: no port of a bridge can be had for them", why=str(error))
+        log.error("DNS for tasks is disabled: cannot listen on the bridge", why=str(error))
         return False
     return True

@@ -66,7 +66,7 @@ class NodeServices:
             try:
                 await trio.to_thread.run_sync(network.follow_services, routes, ways)
             except NetworkError as error:
-                log.error("services' ports and addresses can't be led to their instances", why=str(error))
+                log.error("cannot route service ports and addresses to their instances", why=str(error))
                 self._wake.set()
                 await trio.sleep(RETRY_S)
             await trio.sleep(SETTLE_S)
@@ -76,6 +76,10 @@ class NodeServices:
         unsure = routes.keys() - self._ours
         taken = unsure & listening_ports(gateways) if unsure else set[PortKey]()
         for protocol, port in taken - self._taken:
-            log.warning("a service's port is not served here: a program of this host has it", port=port, kind=protocol)
+            log.warning(
+                "a service's port is not published on this node because another program is using it",
+                port=port,
+                kind=protocol,
+            )
         self._ours, self._taken = routes.keys() - taken, taken
         return {key: route for key, route in routes.items() if key not in taken}

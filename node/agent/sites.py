@@ -94,5 +94,5 @@ class NodeSites:
 
         async with trio.open_nursery() as nursery:
             await nursery.start(serve, listen, self.config, self.directory, self.catalogue, verify, self.metrics)
-            log.info("the door is open", listen=self.config.listen)
+            log.info("the gateway is listening", listen=self.config.listen)
             task_status.started()

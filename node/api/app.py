@@ -67,7 +67,7 @@ class RpcEndpoint(SealedEndpoint):
 
     async def _answer(self, request: Request) -> Response:
         if FORWARDED in request.scope:
-            raise NotFound("calls are not forwarded")
+            raise NotFound("Internal calls cannot be forwarded.")
         stall_timeout_s = self._services.bounds.stall_timeout_s
         answer = await carry_out(
             self._services, request.headers, lambda bytes_max: read_body(request, bytes_max, stall_timeout_s)

@@ -98,7 +98,7 @@ def _default(option: Option, job: JobBody) -> str:
 def _parameters(parameters: tuple[Parameter, ...]) -> Iterator[str]:
     """Write a table if there are many parameters; a few are described in the text."""
     if len(parameters) >= TABLED:
-        yield from ("| parameter | | |", "|---|---|---|")
+        yield from ("| parameter | values | meaning |", "|---|---|---|")
         yield from (f"| `{each.name}` | {_values(each)} | {each.meaning} |" for each in parameters)
 
 
@@ -110,7 +110,7 @@ def _values(parameter: Parameter) -> str:
         return {"string": "text", "number": "number", "moment": "moment"}[parameter.values]
     if not parameter.high or parameter.high > COUNT_MAX:
         return "whole number"
-    return f"{parameter.low:,} to {parameter.high:,}; {parameter.default:,} if left out"
+    return f"{parameter.low:,} to {parameter.high:,} (default {parameter.default:,})"
 
 
 def _example(example: dict[str, Any] | None) -> Iterator[str]:

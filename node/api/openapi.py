@@ -27,18 +27,24 @@ EXAMPLES = Path(__file__).with_name("examples.json")
 JSON = "application/json"
 REFERENCE = "#/components/schemas/{name}"
 PATH_PARAMETERS = {
-    "id": ("A job, or some of its tasks: `12001`, `12001.0-24,30`.", r"^[1-9][0-9]{0,18}([._][0-9,:%\[\]-]+)?$"),
-    "session": ("What `exec` answered.", ""),
-    "name": ("A name.", r"^[^/]+$"),
-    "kind": ("A kind of settings.", r"^[a-z]+$"),
+    "id": (
+        "A job ID, optionally with a task selection: `12001`, `12001.0-24,30`.",
+        r"^[1-9][0-9]{0,18}([._][0-9,:%\[\]-]+)?$",
+    ),
+    "session": ("The session ID returned by `exec`.", ""),
+    "name": ("The name of the resource.", r"^[^/]+$"),
+    "kind": ("The kind of setting.", r"^[a-z]+$"),
     "reference": ("An image: `NAME[:TAG]` or a digest.", r"^[^/]+(/[^/]+)*$"),
     "host": ("A registry: `HOST[:PORT]`.", r"^[^/]+$"),
-    "token": ("A token's id.", r"^[0-9a-f]+$"),
+    "token": ("A token ID.", r"^[0-9a-f]+$"),
     "key": ("A site's key: `b:u:USER:INSTANCE`.", r"^[^/]+$"),
 }
 HEADERS = {
-    "POST /v1/jobs": ("Idempotency-Key", "The client's own name for its submission: a second one gets the first's id."),
-    "GET /v1/events": ("Last-Event-ID", "With `follow`: the `id` of the last event that was had."),
+    "POST /v1/jobs": (
+        "Idempotency-Key",
+        "A client-chosen key for the submission. Repeating the key returns the ID of the first job.",
+    ),
+    "GET /v1/events": ("Last-Event-ID", "With `follow`, the `id` of the last event that the client received."),
 }
 
 
@@ -66,13 +72,13 @@ def describe(version: str) -> dict[str, Any]:
             if example := examples.get(request):
                 operation["responses"][str(example["status"])]["content"][JSON]["example"] = example["answer"]
             paths.setdefault(plain, {})[method.lower()] = operation
-    problem = {"description": "What went wrong.", "content": _content(PROBLEM, kinds.schema(ProblemDocument))}
+    problem = {"description": "An error.", "content": _content(PROBLEM, kinds.schema(ProblemDocument))}
     return {
         "openapi": "3.1.0",
         "info": {
             "title": "Fofoca",
             "version": version,
-            "description": "Every node serves the same API, and any node takes any request.",
+            "description": "Every node serves the same API, and any node accepts any request.",
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "servers": [{"url": "/"}],
@@ -133,7 +139,7 @@ def _responses(route: Route, kinds: _Kinds) -> dict[str, Any]:
     for answer in route.answers or (Answer(route.types["return"], route.status),):
         media = answer.kind if isinstance(answer.kind, str) else JSON
         schema = {} if isinstance(answer.kind, str) else kinds.schema(answer.kind)
-        response = responses.setdefault(str(answer.status), {"description": "It is so.", "content": {}})
+        response = responses.setdefault(str(answer.status), {"description": "Success.", "content": {}})
         response["content"] |= _content(media, schema)
         if route.headers and "headers" not in response:
             response["headers"] = {name: {"schema": {"type": "string"}} for name in route.headers}

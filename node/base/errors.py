@@ -46,7 +46,7 @@ class InvalidValue(CallerError):
     """A value that can't be taken: names the field, the value and what would be right."""
 
     def __init__(self, field: str, value: object, expected: str) -> None:
-        super().__init__(f"{field}: {shorten(value)} is not valid; {expected}")
+        super().__init__(f"{field}: {shorten(value)} is not valid. {expected}")
         self.field = field
         self.value = value
         self.expected = expected
@@ -63,7 +63,9 @@ class IdentityTaken(InvalidConfig):
 class UnknownImage(InvalidValue):
     """A job or a request names an image that no node of the cluster has."""
 
-    def __init__(self, image: str, expected: str = "expected an image that `fofoca image ls` shows") -> None:
+    def __init__(
+        self, image: str, expected: str = "No node has this image. Run `fofoca image ls` to list the images."
+    ) -> None:
         super().__init__("image", image, expected)
 
 
@@ -152,13 +154,13 @@ class HomeAway(PeerUnreachable):
     """The only node that knows a job does not answer. `seen`: what other nodes have of the job."""
 
     def __init__(self, node: str, job: int, why: str, seen: str = "") -> None:
-        text = f"{why}; it alone knows job {job}, if there is one, and will answer when it is back"
-        super().__init__(node, f"{text}; {seen}" if seen else text)
+        text = f"{why}. Job {job}, if it exists, is stored only on that node and is unavailable until the node is back"
+        super().__init__(node, f"{text} ({seen})" if seen else text)
         self._asked = node, job, why
 
     def with_more(self, seen: str) -> HomeAway:
         """Return the error, with what other nodes know of the job; "" if they know nothing."""
-        return HomeAway(*self._asked, seen or "no other node runs any of it")
+        return HomeAway(*self._asked, seen or "none of its tasks is running on another node")
 
 
 class PeerRefused(PeerError):
@@ -185,7 +187,7 @@ class AgentUnreachable(ClientError):
     """No agent answers at this address."""
 
     def __init__(self, url: str, why: str) -> None:
-        super().__init__(f"no agent answers at {url}: {why}")
+        super().__init__(f"Cannot reach an agent at {url}: {why.removesuffix('.')}.")
         self.url = url
 
     @property

@@ -6,7 +6,7 @@ import re
 
 TOKEN_PREFIX = "fof1"  # noqa: S105 (what every token begins with, and so no secret)
 _TOKEN = re.compile(rf"{TOKEN_PREFIX}\.[\w.=+/%-]*")
-HIDDEN = "(a token)"
+HIDDEN = "(redacted token)"
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 """C0 and C1 controls except tab and newline, line and paragraph separators, and bidirectional controls."""
 

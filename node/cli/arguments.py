@@ -30,7 +30,7 @@ class JobId(click.ParamType[int]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         text = str(value)
         if not (text.isascii() and text.isdigit() and 0 < int(text[:20]) <= JOB_ID_MAX):
-            raise click.UsageError(f"{text!r} is not a job's id, a whole number such as 12001", ctx)
+            raise click.UsageError(f"{text!r} is not a valid job ID. Use a whole number such as 12001.", ctx)
         return int(text)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
@@ -61,9 +61,9 @@ class JobTasksType(click.ParamType[JobTasks]):
         try:
             job, tasks = parse_job(text)
         except InvalidValue:
-            named = f"; `fofoca jobs --name {text}` lists those of this name" if text.isidentifier() else ""
-            expected = "a whole number such as 12001, nor tasks of one, such as 12001.0-24"
-            raise click.UsageError(f"{text!r} is not a job's id, {expected}{named}", ctx) from None
+            named = f" To find jobs by name, run `fofoca jobs --name {text}`." if text.isidentifier() else ""
+            expected = "Use a whole number such as 12001, or select tasks as in 12001.0-24."
+            raise click.UsageError(f"{text!r} is not a valid job ID. {expected}{named}", ctx) from None
         return JobTasks(JOB_ID.convert(job, param, ctx), tasks)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
@@ -80,7 +80,7 @@ def find_task(agents: Agents, text: str) -> tuple[int, int]:
     instances = agents.get(f"/v1/services/{quote(text, safe='')}").json()["instances"]
     running = [each for each in instances if each["state"] == "running"]
     if not running:
-        raise CommandError(f"no instance of {text} runs; `fofoca service show {text}` says why")
+        raise CommandError(f"Service {text} has no running instance. Run `fofoca service show {text}` to see why.")
     instance = max(running, key=lambda each: (each["ready"], each["version"]))
     return instance["job"], instance["index"]
 
@@ -89,7 +89,7 @@ def parse_task(text: str) -> tuple[int, int]:
     """Return (job, index) of `12001` or `12001.3`."""
     match = re.fullmatch(r"([1-9][0-9]{0,18})(?:\.([0-9]{1,10}))?", text, re.ASCII)
     if match is None:
-        raise CommandError(f"{text!r} is no task; expected a job's ID, or ID.INDEX for one of its tasks")
+        raise CommandError(f"{text!r} is not a valid task. Use a job ID, or ID.INDEX for one task of a job.")
     return int(match[1]), int(match[2] or 0)
 
 

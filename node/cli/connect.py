@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 LOCAL_SOCKET = "unix:///var/lib/fofoca/run/api.sock"
 USERS_SOCKET = "unix:///run/fofoca/api.sock"
 LOCAL_URL = "http://127.0.0.1:8642"
-NO_CLUSTER = "set FOFOCA_API to the address of a cluster's node, or make a cluster to try by `fofoca lab up`"
+NO_CLUSTER = "Set FOFOCA_API to the address of a node, or start a local test cluster with `fofoca lab up`."
 IN_LAB = "FOFOCA_LAB_NODE"  # set by `lab exec`: the caller is inside the lab's network
 LAB_USERS = "FOFOCA_LAB_USERS"  # likewise: whose lab it is, and the node's socket for everybody else
 
@@ -45,8 +45,8 @@ def asks_node(function: Function) -> Function:
     import click
 
     options = (
-        ("--node-api", "URL", None, "The agent to ask: http[s]://HOST:PORT or unix:///PATH."),
-        ("--ca-file", "FILE", click.Path(), "Authorities to trust for https:// (PEM)."),
+        ("--node-api", "URL", None, "Address of the agent: http[s]://HOST:PORT or unix:///PATH."),
+        ("--ca-file", "FILE", click.Path(), "CA certificates for HTTPS, in PEM format."),
     )
     for name, metavar, kind, text in reversed(options):
         option = click.option(name, metavar=metavar, type=kind, help=text, expose_value=False, callback=_keep)
@@ -94,7 +94,7 @@ def agents() -> Agents:
 
         sockets = [AgentAddress(label=node.api_url, socket_path=node.api_socket) for node in lab.nodes if is_on(node)]
         if not sockets:
-            raise CommandError("every node of the lab is off; `fofoca lab start NODE` brings one back")
+            raise CommandError("All nodes of the lab are stopped. Start one with `fofoca lab start NODE`.")
         return Agents(sockets, token or lab.token)
     wishes = preferences()
     usual = [LOCAL_SOCKET, USERS_SOCKET, LOCAL_URL]
@@ -130,12 +130,13 @@ def preferences() -> Preferences:
     except FileNotFoundError:
         return Preferences()
     except OSError as error:
-        raise CommandError(f"{path} cannot be read: {error.strerror}") from None
+        raise CommandError(f"Cannot read {path}: {error.strerror}.") from None
     except BadText as error:
         raise CommandError(f"{path}: {error}") from None
     unknown = sorted(set(raw) - {"api", "token", "ca_file"})
     if unknown or not all(isinstance(value, str) for value in raw.values()):
         raise CommandError(
-            f"{path}: {unknown[0] if unknown else 'a value'} is not known; it may hold the texts api, token and ca_file"
+            f"{path}: {f'Unknown key {unknown[0]!r}' if unknown else 'A value is not a string'}. "
+            "The file may set api, token and ca_file, each to a string."
         )
     return Preferences(**raw)

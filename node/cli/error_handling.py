@@ -35,7 +35,7 @@ def run(words: list[str], command: Command) -> NoReturn:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         if isinstance(error, BrokenPipeError):  # the reader has gone
             sys.exit(exit_codes.PIPE_CLOSED)
-        code = say(f"what this printed can't be written: {error.strerror}", exit_codes.INCOMPLETE)
+        code = say(f"Cannot write the output: {error.strerror}.", exit_codes.INCOMPLETE)
     sys.exit(code)
 
 
@@ -66,7 +66,7 @@ def _guarded(words: list[str], command: Command) -> int:
     except UnicodeEncodeError as error:
         if (word := next((each for each in words if not is_text(each)), None)) is None:
             return _bug(error)
-        return say(f"{readable(word)!r} is not valid here; expected UTF-8", exit_codes.BAD_INPUT)
+        return say(f"The argument {readable(word)!r} is not valid UTF-8.", exit_codes.BAD_INPUT)
     except OSError as error:
         if error.filename is None and error.errno in NO_ROOM:
             raise
@@ -79,7 +79,7 @@ def _guarded(words: list[str], command: Command) -> int:
 
 def _bug(error: Exception) -> int:
     text = " ".join(f"{type(error).__name__}: {error}".split())
-    return say(f"unexpected error: {text} (FOFOCA_DEBUG=1 shows where)", exit_codes.BUG)
+    return say(f"Unexpected error: {text} (set FOFOCA_DEBUG=1 for a traceback).", exit_codes.BUG)
 
 
 def say(message: str, code: int, details: Sequence[str] = ()) -> int:

@@ -37,12 +37,14 @@ KEPT_S = 120
 def check(given: dict[str, Any], command: Sequence[str]) -> None:
     """Refuse jobs that can't have a terminal or standard input. Raises CommandError."""
     if not command:
-        raise CommandError("no command to run; write it after --, such as `-- sh`")
+        raise CommandError("No command to run. Add the command after --, for example `-- sh`.")
     if given["args"]:
-        raise CommandError("--args: with a terminal or standard input name the whole command")
+        raise CommandError("Cannot use --args with a terminal or standard input. Specify the full command instead.")
     for name, option in (("array", "--array"), ("nodes", "--nodes")):
         if given[name]:
-            raise CommandError(f"{option}: a job with a terminal or standard input has one task")
+            raise CommandError(
+                f"Cannot use {option} with a terminal or standard input: an interactive job has only one task."
+            )
 
 
 def run(agents: Agents, job: int, command: Sequence[str], *, interactive: bool, tty: bool) -> int:
@@ -75,5 +77,5 @@ def wait_until_it_runs(agents: Agents, job: int) -> None:
                 return
             if status["state"] != "pending":
                 why = status["tasks"][0]["reason"] if status["tasks"] else status["state"]
-                raise CommandError(f"job {job} did not start: {why}", TASK_FAILED)
+                raise CommandError(f"Job {job} did not start: {why.rstrip('.')}.", TASK_FAILED)
         time.sleep(LOOK_S)

@@ -39,7 +39,9 @@ def submission(command: tuple[str, ...], given: dict[str, Any]) -> dict[str, Any
     context = click.get_current_context()
     file = None if context.meta.get(DASHES, True) or given["args"] else script.file_of(command)
     if not command and not given["image"]:
-        raise click.UsageError("no command to run; write it after --, or name an image that has one", context)
+        raise click.UsageError(
+            "No command to run. Add the command after --, or use an --image that has a default command.", context
+        )
     body = body_of(command, given) if file is None else _with_script(file, command[1:], given)
     refuse_empty(context, given)
     if file is None and not body.get("image") and (image := connect.lab_image()):
@@ -85,7 +87,7 @@ def _put_images_check(life: dict[str, Any]) -> None:
     """Times without a word on what is checked are for the image's own check."""
     if "image_health" in life:
         if "health" in life:
-            raise InvalidValue("no-healthcheck", True, "expected without the other options of health")
+            raise InvalidValue("no-healthcheck", True, "Do not combine it with other health check options.")
         life["health"] = None  # also what a service had until now
     elif "health" in life and not life["health"].keys() & {"command", "tcp", "http"}:
         life["image_health"] = life.pop("health")
@@ -121,10 +123,10 @@ def _put_right(given: Mapping[str, Any], body: dict[str, Any]) -> None:
     http = body.get("life", {}).get("health", {}).get("http")
     if http and "port" not in http:
         name = "health-host" if "host" in http else "health-status"
-        raise InvalidValue(name, given[parameter(name)], "expected with --health-http")
+        raise InvalidValue(name, given[parameter(name)], "This option requires --health-http.")
     if SELF in (given.get("apart") or ()):
         if body["placement"].setdefault("per_node", 1) != 1:
-            raise InvalidValue("apart", SELF, "expected --per-node or --apart self, not both")
+            raise InvalidValue("apart", SELF, "Use either --per-node or --apart self, not both.")
         if not body["placement"]["apart"]:
             del body["placement"]["apart"]
     if body.get("notify", {}).get("on") == []:
@@ -137,4 +139,6 @@ def refuse_empty(context: click.Context, given: dict[str, Any]) -> None:
     """Refuse empty values, which mostly come from unset variables and must not mean the default. Names may be empty."""
     for each in context.command.params:
         if given.get(each.name or "") == "" and each.name != "name":
-            raise InvalidValue(each.opts[0].removeprefix("--"), "", "expected a value; is a variable not set?")
+            raise InvalidValue(
+                each.opts[0].removeprefix("--"), "", "The value must not be empty. Check for an unset shell variable."
+            )

@@ -32,18 +32,18 @@ def asks(asked: dict[str, Any] | None) -> list[str]:
 def print_jobs(agents: Agents, *, as_json: bool = False, **wanted: str | int | None) -> None:
     """Print the jobs of all homes that answer, and name the other homes."""
     answer = agents.get("/v1/jobs", **wanted)  # type: ignore[arg-type]
-    missing, listed = answer.missing, "jobs submitted there are not listed"
+    missing, listed = answer.missing, "Jobs submitted there are not listed."
     if missing and not wanted.get("limit"):
         with suppress(ApiProblem):  # of a home that is merely slow nobody else tells
             answer = agents.get("/v1/jobs", whole=1, **wanted)  # type: ignore[arg-type]
-            listed = "jobs submitted there are listed as far as other nodes know them"
+            listed = "Jobs submitted there are listed only if other nodes have a record of them."
     if as_json:
         output.print_json(answer.json())
     else:
         rows = [_summary(entry) for entry in answer.json()]
         output.print_table(["ID", "NAME", "OWNER", "HOME", "STATE", "AGE", "TASKS", *ASKS], rows)
     if missing:
-        print(f"fofoca: no answer from {missing}; {listed}", file=sys.stderr)
+        print(f"fofoca: No response from {missing}. {listed}", file=sys.stderr)
 
 
 def _summary(entry: dict[str, Any]) -> list[Any]:

@@ -18,7 +18,7 @@ USUAL = Path("/etc/fofoca/agent.toml")
 
 config_option = click.option(
     "--config", "config", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path),
-    help=f"The configuration of the agent. [default: {USUAL}; in `fofoca lab exec`, that node's]",
+    help=f"Agent configuration file. [default: {USUAL}, or the node's file inside `fofoca lab exec`]",
 )  # fmt: skip
 
 
@@ -28,7 +28,9 @@ def own_config(path: Path | None) -> AgentConfig:
 
     path = path or usual()
     if path is None:
-        raise CommandError(f"there is no {USUAL} that you may read; name the agent's configuration with --config FILE")
+        raise CommandError(
+            f"{USUAL} does not exist or is not readable. Specify the agent's configuration with --config FILE."
+        )
     return agent.load(path)
 
 

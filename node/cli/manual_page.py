@@ -20,7 +20,7 @@ def _plain(text: str) -> str:
 def page() -> str:
     parts = [
         f'.TH FOFOCA 1 "" "fofoca {version()}"',
-        ".SH NAME\nfofoca \\- cluster scheduler without a master",
+        ".SH NAME\nfofoca \\- masterless cluster scheduler",
         ".SH SYNOPSIS\n.B fofoca\n.I COMMAND\n[\\fIOPTION\\fR ...]",
     ]
     section = ""

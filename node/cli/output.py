@@ -158,7 +158,7 @@ def write_whole(path: Path, chunks: Iterable[bytes], mode: int = 0o666) -> None:
                 file.write(chunk)
         os.replace(part, path)
     except OSError as error:
-        raise CommandError(f"{path} cannot be written: {error.strerror}") from None
+        raise CommandError(f"Cannot write {path}: {error.strerror}.") from None
     finally:
         part.unlink(missing_ok=True)
 

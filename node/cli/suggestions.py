@@ -28,11 +28,12 @@ COMMANDS = {
 OPTIONS = {
     "-v": "--volume", "--mount": "--volume", "-m": "--memory", "-w": "--chdir", "--workdir": "--chdir",
     "--gpus": "--extra gpu:1", "--ulimit": "--rlimit", "-l": "--job-label", "--label": "--job-label",
-    "-d": "`fofoca submit`, or `fofoca service deploy`", "--detach": "`fofoca submit`, or `fofoca service deploy`",
-    "--entrypoint": "the command after --", "--user": "what the image says", "-u": "what the image says",
+    "-d": "`fofoca submit` or `fofoca service deploy`", "--detach": "`fofoca submit` or `fofoca service deploy`",
+    "--entrypoint": "`-- COMMAND` to set the command", "--user": "an image that sets the user",
+    "-u": "an image that sets the user",
     "--schedule": "--every", "--cron": "--every", "--suspend": "`fofoca schedule pause`",
     "--concurrency-policy": "--overlap skip, queue or replace",
-    "--rm": "how it is anyway: what a task leaves goes with it",
+    "--rm": "the command without it: a task's files are always removed with the task",
 }  # fmt: skip
 """Options of docker run, and of kubectl for a CronJob."""
 

@@ -142,7 +142,7 @@ class Stream:
         if refused or last_answer((self, *self.others)) is None:
             raise error
         output = self.name + (f" of task {self.task}" if self.prefixed else "")
-        print(f"fofoca: the rest of {output} is not to be had: {error}", file=sys.stderr, flush=True)
+        print(f"fofoca: The rest of {output} is unavailable: {error}", file=sys.stderr, flush=True)
         self.incomplete = self.ended = self.given_up = True
 
     def finish(self) -> None:
@@ -182,7 +182,7 @@ class Stream:
         start = self.offset - len(answer.body)
         if self.name == "both" or attempt != self.attempt or start <= offset:
             return []
-        why = "they were dropped; a node of an earlier release passed this on, and does not say why"
+        why = "they were dropped, and a node running an older release did not forward the reason"
         return [{"stream": self.name, "start": offset, "end": start, "why": why, "attempt": self.attempt}]
 
     def _tell_of(self, gap: dict[str, Any]) -> None:
@@ -190,7 +190,7 @@ class Stream:
         output = gap["stream"] + (f" of task {self.task}" if self.prefixed else "")
         output += f" of attempt {gap['attempt']}" if self.newest > 1 else ""
         if gap["end"] is None:
-            text = f"what {output} had after byte {gap['start']:,} is not to be had: {gap['why']}"
+            text = f"Any {output} after byte {gap['start']:,} is unavailable: {gap['why']}"
         else:
             count = gap["end"] - gap["start"]
             text = f"{count:,} bytes of {output} between byte {gap['start']:,} and byte {gap['end']:,} are missing: "

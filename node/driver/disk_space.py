@@ -43,9 +43,9 @@ class DiskSpace:
         trouble, why = self._look()
         if bool(trouble) != bool(self.trouble):
             if trouble:
-                log.warning(f"{trouble}, so nothing new is taken", why=why)
+                log.warning(f"not accepting new work: {trouble}", why=why)
             else:
-                log.info("the disk takes new work again")
+                log.info("the disk can take new work again")
         self.trouble = trouble
         return not trouble
 
@@ -57,25 +57,27 @@ class DiskSpace:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 return f"its disk refuses writes ({error.strerror})", str(error)
             lack = str(error)
-        lack = lack or ("" if self._reserve.refill() else "the ledger's spare room is used")
+        lack = lack or ("" if self._reserve.refill() else "the ledger's reserved space is in use")
         return "its disk is full" if lack else "", lack
 
     def require(self) -> None:
         """Raises DiskFull."""
         if self.trouble and not self.trouble.endswith("full"):
-            raise DiskFull(f"this node takes nothing new: {self.trouble}; ask another node")
-        lack = self._lack() or ("" if self._reserve.is_whole() else "the ledger's spare room is used (ledger.spare)")
+            raise DiskFull(f"This node is not accepting new work: {self.trouble}. Use another node.")
+        lack = self._lack() or (
+            "" if self._reserve.is_whole() else "the ledger's reserved space in ledger.spare is in use"
+        )
         if lack:
-            raise DiskFull(f"the disk of this node is full ({lack}); ask another node, or free some")
+            raise DiskFull(f"The disk of this node is full ({lack}). Free some space, or use another node.")
 
     def _lack(self) -> str:
         space = self._statvfs(self._folder)
         free = space.f_bavail * space.f_frsize
         if free < self._reserve_bytes:
-            kept = f"resources.reserve_disk_bytes keeps {self._reserve_bytes}"
-            return f"{free} bytes free below {self._folder}, {kept}"
+            kept = f"resources.reserve_disk_bytes reserves {self._reserve_bytes}"
+            return f"{free} bytes free in {self._folder}, {kept}"
         if space.f_files and space.f_favail < FILES_MIN:  # some file systems don't count them
-            return f"{space.f_favail} inodes free below {self._folder}, {FILES_MIN} are kept"
+            return f"{space.f_favail} inodes free in {self._folder}, {FILES_MIN} required"
         return ""
 
 
@@ -95,7 +97,7 @@ class NewWorkCheck:
         if isinstance(trouble, DiskFull):
             return "its disk is full"
         if isinstance(trouble, LedgerAway):
-            return "its ledger is out of reach"
+            return "its ledger is unreachable"
         return str(trouble or "")
 
     def require(self) -> None:

@@ -109,7 +109,7 @@ class SchedulerDriver:
         try:
             outcome = self._handle(event)
         except SchedulerError as error:
-            log.warning("refused an event", event=type(event).__name__, why=str(error))
+            log.warning("rejected an event", event=type(event).__name__, why=str(error))
         else:
             if outcome.changes or outcome.actions or outcome.notices:
                 self.enqueue(outcome)
@@ -132,7 +132,7 @@ class SchedulerDriver:
             outcome = self._handle(MessagesReceived(sender, messages[0], messages[1:]))
         except SchedulerError as error:
             if len(messages) == 1 or not isinstance(error, BadMessage):
-                log.warning("refused what a node said", sender=sender, why=str(error))
+                log.warning("rejected a message from a node", sender=sender, why=str(error))
                 return None
             replies = [self.received(sender, message) for message in messages]
             return next((reply for reply in reversed(replies) if reply is not None), None)
@@ -148,12 +148,12 @@ class SchedulerDriver:
         waiting = self.enqueue(self._handle(event), done=trio.Event())
         if not isinstance(event, SubmitJob | SubmitJobs):
             if (trouble := await self._trouble_with(waiting)) is not None:
-                raise type(trouble)(f"{trouble}; this is carried out as soon as it can be written")
+                raise type(trouble)(f"{trouble} The request will be carried out as soon as it can be written.")
             return waiting.outcome.answer
         self._submissions[id(waiting)] = waiting
         try:
             if (trouble := await self._trouble_with(waiting)) is not None:
-                self._withdraw(waiting, type(trouble)(f"{trouble}; nothing was taken"))
+                self._withdraw(waiting, type(trouble)(f"{trouble} Nothing was submitted."))
         finally:
             del self._submissions[id(waiting)]
         if waiting.refusal is not None:
@@ -269,7 +269,7 @@ class SchedulerDriver:
             starts = (each for waiting in batch for each in waiting.outcome.actions if isinstance(each, StartContainer))
             for start in islice(starts, EXPECTED_MAX):
                 self._expect(start.allocation)
-            assert self._ledger is not None, "a machine that is only asked changes nothing"
+            assert self._ledger is not None, "a query-only scheduler must not produce changes"
             await self._ledger.commit(changes)
             self.timings.commits.add(trio.current_time() - began_s)
         since_s = trio.current_time()

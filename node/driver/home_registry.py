@@ -54,7 +54,9 @@ class HomeRegistry:
             try:
                 self.merge(decode(path.read_bytes()))
             except (OSError, msgspec.MsgspecError) as error:
-                log.warning("the list of known homes can't be read; it begins anew", path=str(path), why=str(error))
+                log.warning(
+                    "cannot read the registry of home nodes; starting with an empty one", path=str(path), why=str(error)
+                )
                 set_aside_if_damaged(path, error)
 
     def merge(self, known: HomeList) -> None:
@@ -101,6 +103,6 @@ class HomeRegistry:
                 await trio.to_thread.run_sync(write_durably, self._path, self.encoded(), 0o600)
                 await trio.sleep(REST_S_PER_HOME * len(self._homes))
             except OSError as error:
-                log.warning("the list of known homes can't be written", path=str(self._path), why=str(error))
+                log.warning("cannot write the registry of home nodes", path=str(self._path), why=str(error))
                 self._changed.set()
                 await trio.sleep(RETRY_S)

@@ -179,9 +179,7 @@ class HomeService:
         if not own or self._volumes is None or why.state is not State.PENDING:
             return why
         node = self._volumes.book.node_of(self.machine.job(job_id, count=0).owner, own[0])
-        return (
-            msgspec.structs.replace(why, summary=f"{why.summary}; its volume {own[0]} lies on {node}") if node else why
-        )
+        return msgspec.structs.replace(why, summary=f"{why.summary}; its volume {own[0]} is on {node}") if node else why
 
     async def update_job(self, change: UpdateJob) -> UpdateStatus:
         """Give a live job, or tasks of it that run, other limits; return how it went, once that is known.
@@ -215,7 +213,7 @@ class HomeService:
                 life = msgspec.structs.replace(life, stop_signal=stop_signal)
             return msgspec.structs.replace(spec, image_digest=digests, life=life)
         if self._image_required:
-            raise InvalidValue("image", "", "expected the name of an image, such as busybox: containers need one here")
+            raise InvalidValue("image", "", "This cluster runs jobs in containers. Specify an image, such as busybox.")
         return spec
 
 

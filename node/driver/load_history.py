@@ -136,7 +136,7 @@ class LoadWatch:
         try:
             write_durably(self._path, packed)
         except OSError as error:
-            log.warning("how full this node was can't be written down", path=str(self._path), why=str(error))
+            log.warning("cannot write the load history", path=str(self._path), why=str(error))
 
 
 def _read(path: Path) -> tuple[Trend, Trend]:
@@ -146,6 +146,6 @@ def _read(path: Path) -> tuple[Trend, Trend]:
     except FileNotFoundError:
         pass
     except (OSError, msgspec.MsgspecError) as error:
-        log.warning("how full this node was can't be read, and begins anew", path=str(path), why=str(error))
+        log.warning("cannot read the load history; starting with an empty one", path=str(path), why=str(error))
         set_aside_if_damaged(path, error)
     return Trend(), Trend()

@@ -146,7 +146,7 @@ class Members:
     async def meet(self, seeds: bool) -> None:
         """With seeds, wait until another member was met, however long that takes."""
         while seeds and not self._met.is_set():
-            log.info("waiting for a seed to answer before this node takes a number")
+            log.info("waiting for a seed to respond before choosing a node number")
             with trio.move_on_after(JOIN_LOG_S):
                 await self._met.wait()
 
@@ -230,7 +230,7 @@ class Members:
             number = card.number if card.settled else None
             self._peers.set_member(name, number, card.api_address, card.timelines, card.boot_epoch)
         except (msgspec.MsgspecError, Busy) as error:
-            log.warning("a member's card can't be taken", name=name, why=str(error))
+            log.warning("cannot apply a member's announcement", name=name, why=str(error))
             return
         self._cards[name] = card
         if card.settled:
@@ -250,11 +250,13 @@ class Members:
             return
         if not card.timelines or (card.boot_epoch, other) < (self._boot_epoch, self._me):
             log.warning(
-                "another node has this one's number, so this one takes another", number=card.number, other=other
+                "another node has the same number; this node will take a new one", number=card.number, other=other
             )
             self.outnumbered.set()
         else:
-            log.warning("another node has this one's number, and takes another", number=card.number, other=other)
+            log.warning(
+                "another node has the same number; that node will take a new one", number=card.number, other=other
+            )
 
     def _follow(self, member: Member) -> None:
         name = member.name

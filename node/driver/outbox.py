@@ -139,7 +139,7 @@ class Outbox:
         try:
             messages = _decode(payload)
         except msgspec.DecodeError as error:
-            raise InvalidValue(METHOD, payload[:16], f"expected a list of messages ({error})") from None
+            raise InvalidValue(METHOD, payload[:16], f"The payload must be a list of messages ({error}).") from None
         return self._received(sender, *messages) if messages else None
 
     async def _deliver(self, sender: str, payload: bytes) -> bytes:

@@ -64,7 +64,7 @@ class RecordedHomes:
             with trio.move_on_after(READ_S):
                 rows = await self._read(home)
         except LedgerError as error:
-            log.warning("the record of a home that is away can't be read", home=home, why=str(error))
+            log.warning("cannot read the ledger of an unreachable home node", home=home, why=str(error))
         if rows is None:
             return None
         machine = Scheduler(self._config, home, node_number(rows), 1, 0)

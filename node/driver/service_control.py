@@ -105,7 +105,8 @@ class ServiceControl:
         """A published port is taken at every node of the cluster, also from other programs that would listen there."""
         if publish and self._ports is None:
             expected = (
-                "expected none: tasks here have no network of their own; `fofoca node check` on the host says why"
+                "Publishing ports requires container networking, which this node does not have. "
+                "Run `fofoca node check` on the host to find out why."
             )
             raise InvalidValue("networking.publish", publish[0].port, expected)
         # Those of services are the agent's own, on loopback; whose they are is the machine's to judge.
@@ -113,8 +114,8 @@ class ServiceControl:
         for each in publish:
             port, protocol = each.host_port, each.protocol.value
             if port in self._closed or (protocol, port) in busy:
-                expected = f"expected a port that no node listens on itself, such as {port + 8000}:{each.port}"
+                expected = f"A node already uses this port. Publish another one, such as {port + 8000}:{each.port}."
                 raise InvalidValue("networking.publish", f"{port}/{protocol}", expected)
             if self._ports is not None and port not in self._ports and not operator:
-                others = f"others have {self._ports[0]} to {self._ports[-1]}"
-                raise NotPermitted(f"only operators may publish port {port} at every node; {others}")
+                others = f"Other users may publish ports {self._ports[0]} to {self._ports[-1]}."
+                raise NotPermitted(f"Only operators may publish port {port} on every node. {others}")

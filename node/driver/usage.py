@@ -64,7 +64,7 @@ class UsageMeter:
                 try:
                     post(self.sample())
                 except OSError as error:
-                    log.warning("this node's use can't be measured", why=str(error))
+                    log.warning("cannot measure this node's resource usage", why=str(error))
                 await rest(INTERVAL_S)
 
     async def _look_for_trouble(self) -> None:
@@ -82,7 +82,9 @@ class UsageMeter:
             allocatable=self._inventory.allocatable,
             used=self._host.sample() if self._host else self._sample_containers(),
             labels=tuple(sorted({**self._labels, **self._changing()}.items())),
-            trouble="its disk hangs" if trio.current_time() - self._looks_since_s > HANGS_S else self._trouble,
+            trouble="its disk is not responding"
+            if trio.current_time() - self._looks_since_s > HANGS_S
+            else self._trouble,
             unix_s=time.time(),
             swap_bytes=swap_bytes() if self._host else 0,
             pressure=_percent(read_pressure()),

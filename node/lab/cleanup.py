@@ -57,7 +57,7 @@ def remains() -> Iterator[str]:
     if layout.is_root():
         yield from (f"network namespace {name}" for name in network.namespaces())
         yield from (f"cgroup {path}" for path in _cgroup_folders(layout.cgroup_root()))
-    yield from (f"folder {path}" for path in _folders() if path.exists())
+    yield from (f"directory {path}" for path in _folders() if path.exists())
 
 
 # The last is what the released version called hosts' first processes: its labs may still be up.

@@ -49,7 +49,7 @@ def up(plan: Plan, progress: Progress) -> Lab:
     with locked():
         _refuse_second_lab()
         if list(cleanup.remains()):
-            progress("removing what an earlier lab left")
+            progress("removing the leftovers of an earlier lab")
             _clean()
         try:
             return _build(plan, progress)
@@ -128,7 +128,7 @@ def cut(name: str, others: Sequence[str]) -> list[str]:
         node = node_of(lab, name)
         far = [node_of(lab, other) for other in others] or [other for other in lab.nodes if other != node]
         if node in far:
-            raise LabMisuse(f"{name} cannot be cut from itself")
+            raise LabMisuse(f"Cannot cut {name} off from itself.")
         network.cut([(node.number, other.number) for other in far])
         return [other.name for other in far]
 
@@ -161,21 +161,22 @@ def _refuse_second_lab() -> None:
     lab = state.load()
     if lab is not None and any(state.is_on(node) for node in lab.nodes):
         raise LabMisuse(
-            f"a lab is already up ({', '.join(node.name for node in lab.nodes)}); `fofoca lab down` removes it"
+            f"A lab is already running ({', '.join(node.name for node in lab.nodes)}). "
+            "Remove it with `fofoca lab down`."
         )
 
 
 def _clean() -> None:
     remains = cleanup.remove_all()
     if remains:
-        raise LabFailure("some traces of the lab could not be removed:", remains)
+        raise LabFailure("Could not remove these parts of the lab:", remains)
 
 
 def _build(plan: Plan, progress: Progress) -> Lab:
     isolated = layout.is_root() and hosts.can_isolate()
     lab, endpoints = hosts.describe(plan, isolated)
     state.store(lab)
-    progress(f"making {plan.nodes} nodes")
+    progress(f"creating {plan.nodes} nodes")
     if isolated:
         network.make_fabric()
         for node in lab.nodes:
@@ -191,7 +192,7 @@ def _build(plan: Plan, progress: Progress) -> Lab:
         state.store(lab)
     wait_until_met(lab, MEET_TIMEOUT_S + plan.nodes, progress)
     if plan.protected:
-        progress("having jobs survive the loss of any node")
+        progress("enabling high availability")
         _protect(lab)
     if plan.image:
         progress(f"importing the image {IMAGE}")
@@ -204,7 +205,7 @@ def _protect(lab: Lab) -> None:
         high_availability.order(agents(lab), protected=True, meanwhile=lambda: require_agents(lab.nodes))
     except ClientError as error:
         require_agents(lab.nodes)
-        raise LabFailure(f"the lab can't be protected: {error}") from None
+        raise LabFailure(f"Cannot enable high availability in the lab: {error}") from None
 
 
 def _stop_agents(lab: Lab) -> None:
@@ -221,5 +222,5 @@ def _stop_agents(lab: Lab) -> None:
 def _isolated_lab() -> Lab:
     lab = running()
     if not lab.isolated:
-        raise LabMisuse("cutting links needs network namespaces: a lab started by root")
+        raise LabMisuse("Cutting links requires network namespaces. Start the lab as root.")
     return lab

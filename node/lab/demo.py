@@ -117,9 +117,9 @@ class Tour:
         with self._console.status("starting") if self._live else nullcontext():
             lab = control.up(Plan(nodes=NODES, runtime=runtime, shape=SHAPE, image=False), lambda text: None)
         if lab.isolated and lab.runtime != "process":
-            self._note("each a host of its own: network, processes, mounts; tasks run in LXC containers")
+            self._note("each node has its own network, processes and mounts, and tasks run in LXC containers")
         else:
-            self._note("not root, or no LXC here: nodes and tasks are plain processes (as root they are containers)")
+            self._note("without root and LXC, nodes and tasks are plain processes instead of containers")
         return lab
 
     def _import_image(self, lab: Lab) -> None:
@@ -128,30 +128,33 @@ class Tour:
         image = control.import_busybox(lab)
         if image is None:
             if lab.runtime != "process":
-                raise LabFailure("the demo needs a static busybox (package busybox-static)")
-            self._note("no static busybox here; plain processes need no image")
+                raise LabFailure("The demo needs a static busybox. Install the busybox-static package.")
+            self._note("no static busybox found, but plain processes need no image")
             return
         self._image = control.IMAGE
         spent_ms = (time.monotonic() - began) * 1000
         self._note(f"{image['name']}: {image['size_bytes'] / 1e6:.1f} MB, {image['digest'][:19]}, in {spent_ms:.0f} ms")
-        self._note("nodes that lack it get it from one that has it")
+        self._note("other nodes fetch the image when they need it")
 
     def _share_work(self, lab: Lab) -> None:
-        self._say(f"Submit {len(QUICK_JOBS)} jobs, each through another node")
+        self._say(f"Submit {len(QUICK_JOBS)} jobs through different nodes")
         board = Board(status.agents(lab))
         for number, job in enumerate(QUICK_JOBS):
             board.watch(job.name, f"n{number % NODES + 1}", submit(lab, number, job.name, job.body(self._image)))
-        self._show(board, lambda: board.all_in(FINAL), QUICK_JOBS_TIMEOUT_S, "all jobs to end")
+        self._show(board, lambda: board.all_in(FINAL), QUICK_JOBS_TIMEOUT_S, "all jobs to finish")
         board.fetch_outputs()
         self._console.print(board.results())
         for job in QUICK_JOBS:
             ended = board.task(job.name)
             if ended["exit_code"] != job.exit_code:
-                raise LabFailure(f"{job.name} ended with {ended['exit_code']} ({ended['reason']}), not {job.exit_code}")
-        self._note("exit codes and output came back from wherever the tasks ran (one was meant to fail)")
+                raise LabFailure(
+                    f"Job {job.name} exited with code {ended['exit_code']} ({ended['reason']}), but {job.exit_code} "
+                    "was expected."
+                )
+        self._note("exit codes and output were collected from all nodes (one job fails on purpose)")
 
     def _start_steady(self, lab: Lab) -> Board:
-        self._say(f"Start {len(STEADY_JOBS)} jobs that count for ever")
+        self._say(f"Start {len(STEADY_JOBS)} jobs that count indefinitely")
         board = Board(status.agents(lab))
         for job in STEADY_JOBS:
             # All have n1 as their home, which stays: the home of a job watches over it.
@@ -167,19 +170,19 @@ class Tour:
         control.kill_agent(victim)
         time.sleep(1.5)
         if not pids or counting_processes(lab, victim) != pids:
-            raise LabFailure(f"the containers of {victim} did not survive their agent")
-        self._note(f"no agent, and {_listed(pids)} still count: containers do not need it")
+            raise LabFailure(f"The containers on {victim} did not survive the loss of their agent.")
+        self._note(f"the agent is down, but counting continues in {_listed(pids)}")
         control.start(victim)
         status.wait_until_met(lab, MOVE_TIMEOUT_S, lambda text: None)
         after = self._wait_for_count(board, name, before)
         if counting_processes(lab, victim) != pids or board.task(name)["attempt"] != 1:
-            raise LabFailure(f"the containers of {victim} were disturbed by the new agent")
-        self._note(f"the new agent took them over: {name} went from {before} to {after}, the same processes, attempt 1")
+            raise LabFailure(f"The new agent disturbed the containers on {victim}.")
+        self._note(f"the new agent adopted the containers: {name} counted from {before} to {after} without a restart")
 
     def _lose_host(self, lab: Lab, board: Board) -> None:
         name, victim = _someone_away_from_home(board)
         moving = [each for each in board.names() if board.task(each)["node"] == victim]
-        self._say(f"Take {victim} away: link, agent and containers, as if the plug were pulled")
+        self._say(f"Simulate a power failure on {victim}: link, agent and containers stop at once")
         control.kill_host(victim)
         self._show(
             board,
@@ -189,13 +192,13 @@ class Tour:
         )
         for each in moving:
             task = board.task(each)
-            self._note(f"{each} came up on {task['node']} as attempt {task['attempt']}")
+            self._note(f"{each} restarted on {task['node']} as attempt {task['attempt']}")
         self._wait_for_count(board, name, 0)
 
     def _leave_no_trace(self) -> None:
         remains = list(cleanup.remains())
         if remains:
-            raise LabFailure("the lab left traces behind:", remains)
+            raise LabFailure("Could not remove these parts of the lab:", remains)
         self._note("no process, namespace, cgroup, mount or file is left")
         self._console.print(f"\n[bold]That was Fofoca[/bold], in {time.monotonic() - self._began:.0f} seconds.")
 
@@ -216,7 +219,7 @@ class Tour:
                 if done():
                     return
                 if time.monotonic() > deadline:
-                    raise LabFailure(f"waited {timeout_s:g} s in vain for {awaited}", board.troubles())
+                    raise LabFailure(f"Timed out after {timeout_s:g} s waiting for {awaited}.", board.troubles())
                 time.sleep(TICK_S)
 
     @contextmanager
@@ -246,7 +249,9 @@ class Tour:
             if count > more_than:
                 return count
             if time.monotonic() > deadline:
-                raise LabFailure(f"{name} does not count on: {count} after {more_than}", board.troubles())
+                raise LabFailure(
+                    f"Job {name} stopped counting: it is at {count} and was at {more_than}.", board.troubles()
+                )
             time.sleep(TICK_S)
 
 
@@ -256,7 +261,7 @@ def submit(lab: Lab, turn: int, name: str, body: dict[str, Any]) -> int:
     try:
         return int(agents.post("/v1/jobs", body).json()["id"])
     except (AgentUnreachable, ApiProblem) as error:
-        raise LabFailure(f"{name} was not taken: {error}") from error
+        raise LabFailure(f"Cannot submit job {name}: {error}") from error
 
 
 def counting_processes(lab: Lab, name: str) -> list[int]:
@@ -272,7 +277,7 @@ def _someone_away_from_home(board: Board) -> tuple[str, str]:
         node = board.task(name)["node"]
         if node and node != "n1":
             return name, node
-    raise LabFailure("no job runs on a node other than its home", board.troubles())
+    raise LabFailure("No job is running on a node other than its home node.", board.troubles())
 
 
 def _runs_elsewhere(task: dict[str, Any], lost: str) -> bool:

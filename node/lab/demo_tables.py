@@ -119,7 +119,7 @@ class Board:
 
     def results(self) -> RenderableType:
         """What the jobs wrote, and their exit codes."""
-        table = _table(["job", "ran on", "exit", "wrote"])
+        table = _table(["job", "ran on", "exit", "output"])
         for name, watched in self._jobs.items():
             code = watched.task["exit_code"]
             style = "green" if code == 0 else "red"

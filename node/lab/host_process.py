@@ -155,10 +155,10 @@ class HostProcess:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._agent_pid:
                     self._agent_pid = 0
-                    self._note(f"the agent ended: {_ending(ended[1])}")
+                    self._note(f"the agent exited: {_ending(ended[1])}")
 
     def _note(self, text: str) -> None:
-        self._log.write(f"keeper: {text}\n".encode())
+        self._log.write(f"host process: {text}\n".encode())
 
 
 def _ending(status: int) -> str:
@@ -179,7 +179,7 @@ def _become_agent(command: list[str], output: int) -> None:
         os.dup2(output, 2)
         os.execvp(command[0], command)  # noqa: S606 - a list, no shell
     except OSError as error:
-        os.write(2, f"cannot start {command[0]}: {error}\n".encode())
+        os.write(2, f"Cannot start {command[0]}: {error}\n".encode())
     finally:
         os._exit(127)
 

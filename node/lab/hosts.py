@@ -101,7 +101,7 @@ def _start_keeper(node: LabNode, command: list[str]) -> int:
     keeper = [sys.executable, "-m", "node.lab.host_process", node.netns or "-", node.data, node.log]
     done = _run_apart([*keeper, *command], cgroups.detect().hierarchies if node.netns else ())
     if done.returncode != 0 or not done.stdout.strip().isdigit():
-        raise LabFailure(f"cannot start {node.name}: {(done.stderr or done.stdout).strip()}")
+        raise LabFailure(f"Cannot start {node.name}: {(done.stderr or done.stdout).strip()}")
     return int(done.stdout)
 
 
@@ -113,7 +113,7 @@ def _run_apart(command: list[str], groups: Iterable[cgroups.Hierarchy]) -> subpr
         )
     except subprocess.TimeoutExpired:
         program = " ".join(command[1:3])
-        raise LabFailure(f"`{program}` did not begin within {APART_S:g} s: this machine is too busy") from None
+        raise LabFailure(f"`{program}` did not start within {APART_S:g} s. This machine is too busy.") from None
 
 
 def _join(groups: Iterable[cgroups.Hierarchy]) -> None:

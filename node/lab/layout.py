@@ -31,7 +31,7 @@ def lab_name() -> str:
     """A user has one lab, unless FOFOCA_LAB names another: tests have their own, so that they leave a user's alone."""
     name = os.environ.get("FOFOCA_LAB", "")
     if name and LAB_NAME.fullmatch(name) is None:
-        raise InvalidValue("FOFOCA_LAB", name, "expected up to 12 small letters and digits, a letter first")
+        raise InvalidValue("FOFOCA_LAB", name, "Use up to 12 lowercase letters and digits, starting with a letter.")
     return name
 
 

@@ -36,7 +36,7 @@ def _take_lock(path: Path) -> int:
                 return descriptor
         except BlockingIOError:
             os.close(descriptor)
-            raise LabFailure("another lab command is at work; try again when it is done") from None
+            raise LabFailure("Another lab command is running. Try again when it has finished.") from None
         except FileNotFoundError:
             pass
         os.close(descriptor)

@@ -80,7 +80,7 @@ def namespaces() -> list[str]:
 
 def cut(pairs: Iterable[tuple[int, int]]) -> None:
     if shutil.which("nft") is None:
-        raise NetworkFailure("cutting links needs nft (package nftables)")
+        raise NetworkFailure("Cutting links requires nft. Install the nftables package.")
     lines = [
         f"add table {TABLE}",
         f"add chain {TABLE} forward {{ type filter hook forward priority 0; policy accept; }}",
@@ -118,6 +118,6 @@ def _run(command: list[str], text: str = "") -> None:
             command, input=text, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
         )
     except FileNotFoundError as error:
-        raise NetworkFailure(f"{command[0]} is missing (package iproute2)") from error
+        raise NetworkFailure(f"{command[0]} is not installed. Install the iproute2 package.") from error
     if done.returncode != 0:
         raise NetworkFailure(f"{' '.join(command)}: {' '.join((done.stderr or done.stdout).split())}")

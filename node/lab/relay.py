@@ -40,7 +40,7 @@ def bind(nodes: int) -> tuple[str, Listeners]:
             return prefix, _bind_all(prefix, nodes)
         except OSError as error:
             trouble = error
-    raise trouble or OSError("no address")
+    raise trouble or OSError("No loopback address is free.")
 
 
 def _bind_all(prefix: str, nodes: int) -> Listeners:

@@ -26,27 +26,27 @@ def running() -> Lab:
     """The lab that is up. Raises LabMisuse."""
     lab = state.load()
     if lab is None:
-        raise LabMisuse("no lab is up; start one with `fofoca lab up`")
+        raise LabMisuse("No lab is running. Start one with `fofoca lab up`.")
     return lab
 
 
 def node_of(lab: Lab, name: str) -> LabNode:
     node = lab.node(name)
     if node is None:
-        raise LabMisuse(f"the lab has no node {name!r}; it has {', '.join(each.name for each in lab.nodes)}")
+        raise LabMisuse(f"The lab has no node {name!r}. Its nodes are {', '.join(each.name for each in lab.nodes)}.")
     return node
 
 
 def require_on(node: LabNode) -> None:
     if not state.is_on(node):
-        raise LabMisuse(f"{node.name} is switched off; `fofoca lab start {node.name}` brings it back")
+        raise LabMisuse(f"Node {node.name} is powered off. Start it with `fofoca lab start {node.name}`.")
 
 
 def first_on(lab: Lab) -> LabNode:
     """Return the first node that is switched on. Raises LabMisuse."""
     node = next((node for node in lab.nodes if state.is_on(node)), None)
     if node is None:
-        raise LabMisuse("all nodes are switched off; `fofoca lab start NODE` brings one back")
+        raise LabMisuse("All nodes are powered off. Start one with `fofoca lab start NODE`.")
     return node
 
 
@@ -87,7 +87,7 @@ def require_agents(nodes: Iterable[LabNode]) -> None:
     """Raise LabFailure with the end of its log if the agent of one of these has ended."""
     for node in nodes:
         if _has_ended(node):
-            raise LabFailure(f"the agent of {node.name} ended; its log {node.log} ends with:", last_log_lines(node))
+            raise LabFailure(f"The agent of {node.name} exited. Its log {node.log} ends with:", last_log_lines(node))
 
 
 def wait_until_met(lab: Lab, timeout_s: float, progress: Progress) -> None:
@@ -101,7 +101,7 @@ def wait_until_met(lab: Lab, timeout_s: float, progress: Progress) -> None:
         if time.monotonic() > deadline:
             names = ", ".join(node.name for node in waiting)
             raise LabFailure(
-                f"after {timeout_s:g} s {names} did not see all nodes; the log of {waiting[0].name} ends with:",
+                f"After {timeout_s:g} s, {names} still did not see all nodes. The log of {waiting[0].name} ends with:",
                 last_log_lines(waiting[0]),
             )
         progress(f"{len(lab.nodes) - len(waiting)} of {len(lab.nodes)} nodes see all others")

@@ -36,7 +36,9 @@ class LedgerBackups:
                 await self._copy(self._path, origin("backup", self._home, self._cluster))
                 file_fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
             except LedgerFull:
-                raise DiskFull("there is no room for a copy of the ledger on the disk of this node") from None
+                raise DiskFull(
+                    "Cannot back up the ledger: this node's disk has no space for a temporary copy."
+                ) from None
             finally:
                 self._path.unlink(missing_ok=True)
         return _chunks(file_fd)

@@ -149,7 +149,7 @@ def gateway(settings: LedgerSection, access: EtcdAccess | None = None) -> EtcdGa
     try:
         return EtcdGateway(access)
     except OSError as error:
-        raise LedgerError(f"the certificates for etcd can't be used: {error}") from error
+        raise LedgerError(f"Cannot load the certificates for etcd: {error}") from error
 
 
 def in_use(data_directory: Path) -> bool:

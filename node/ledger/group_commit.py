@@ -63,12 +63,12 @@ class GroupCommit:
 
     async def close(self) -> None:
         """Refuse further commits and wait for those that were taken."""
-        self._refusal = self._refusal or LedgerClosed("the ledger is closed")
+        self._refusal = self._refusal or LedgerClosed("The ledger is closed.")
         await self._idle.wait()
 
     def fail(self, error: LedgerError) -> None:
         """Refuse everything from now on, and all that still waits."""
-        self._refusal = LedgerClosed(f"the ledger takes nothing since: {error}")
+        self._refusal = LedgerClosed(f"The ledger accepts no more commits after an earlier error: {error}")
         while self._queue:
             self._settle_first(error)
 
@@ -78,8 +78,8 @@ class GroupCommit:
         size_bytes = check_changes(changes)
         if len(self._queue) >= QUEUE_COMMITS_MAX or self._queue_bytes + size_bytes > QUEUE_BYTES_MAX:
             raise LedgerOverloaded(
-                f"{len(self._queue)} commits with {self._queue_bytes} bytes wait for the disk; at most"
-                f" {QUEUE_COMMITS_MAX} and {QUEUE_BYTES_MAX} bytes may"
+                f"The ledger is overloaded: {len(self._queue)} commits with {self._queue_bytes} bytes are waiting for "
+                f"the disk. The limits are {QUEUE_COMMITS_MAX} commits and {QUEUE_BYTES_MAX} bytes."
             )
         commit = _Commit(changes, size_bytes)
         self._queue.append(commit)

@@ -182,8 +182,8 @@ class HomeRecord:
     def trouble(self) -> NodeError | None:
         """Return why it takes nothing just now."""
         if self._etcd is not None and self._etcd.away:
-            return LedgerAway(f"this home's ledger takes nothing: {self._etcd.away}")
-        return DiskFull("the disk of this node is full") if self._spare.waiting else None
+            return LedgerAway(f"This node's ledger is not accepting writes: {self._etcd.away}.")
+        return DiskFull("The disk of this node is full.") if self._spare.waiting else None
 
     async def copy(self, path: Path, made: Origin) -> None:
         """Write a backup of what is in the file. LedgerError."""
@@ -205,8 +205,9 @@ class HomeRecord:
         elif former is not None:
             if not in_file and not accept_loss:
                 raise LedgerCorrupt(
-                    f"this home's record was in etcd at {', '.join(former.urls)}, and is not there any more: restore a "
-                    "snapshot of etcd, or go on without it (`fofoca node repair --accept-loss`); containers run on"
+                    f"This node's ledger is missing from etcd at {', '.join(former.urls)}. Restore an etcd snapshot, "
+                    "or run `fofoca node repair --accept-loss` to continue without it. "
+                    "Running containers are not affected."
                 )
             await self._file.commit([Delete(PLACE, ETCD)])
 
@@ -244,7 +245,7 @@ class HomeRecord:
                 except LedgerError as error:
                     if self._cut_off or isinstance(error, LedgerTaken):
                         raise
-                    log.warning("this home's record can't move yet", why=str(error))
+                    log.warning("cannot migrate the ledger yet", why=str(error))
                     await trio.sleep(RETRY_S)
 
     def allow_moves(self) -> None:
@@ -255,7 +256,10 @@ class HomeRecord:
         etcd = await self._open_etcd(access)
         if etcd.has_record:
             await etcd.close()
-            raise LedgerTaken("etcd has a record of this home, which began anew without knowing of it")
+            raise LedgerTaken(
+                "Cannot move the ledger to etcd: etcd already has a ledger for this node, which the node has no "
+                "record of."
+            )
         try:
             nursery.start_soon(etcd.run)
             await etcd.clear()
@@ -291,7 +295,7 @@ class HomeRecord:
             await etcd.close()
 
     def _arrived(self) -> None:
-        log.info("this home's record has moved", to=self.where)
+        log.info("ledger migrated", to=self.where)
         self._place.settle(self._access)
         self.moved.set()
         self.moved = trio.Event()
@@ -319,7 +323,7 @@ class HomeRecord:
                 yield tuple(self._changed.values())
             except BaseException as error:
                 self._cut_off = True
-                self._group.fail(LedgerClosed(f"this home's record was cut off on its way: {error!r}"))
+                self._group.fail(LedgerClosed(f"The ledger's migration was interrupted: {error!r}."))
                 raise
             self._changed = None
 

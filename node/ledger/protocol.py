@@ -93,39 +93,46 @@ class Ledger(Protocol):
 def check_changes(changes: Sequence[Change]) -> int:
     """Return the size in bytes of what would be written; raise InvalidChange for what no backend takes."""
     if len(changes) > CHANGES_PER_COMMIT_MAX:
-        raise InvalidChange(f"a commit of {len(changes)} changes; at most {CHANGES_PER_COMMIT_MAX} are taken")
+        raise InvalidChange(f"The commit has {len(changes)} changes, but the limit is {CHANGES_PER_COMMIT_MAX}.")
     return sum(_check_change(change) for change in changes)
 
 
 def _check_change(change: Change) -> int:
     if not isinstance(change, Put | Delete):
-        raise InvalidChange(f"{change!r}: a change is a Put or a Delete of scheduler.events")
+        raise InvalidChange(f"A change must be a Put or a Delete, not {change!r}.")
     size = _check_table(change.table) + _check_key(change)
     if isinstance(change, Delete):
         return size
     if not isinstance(change.value, bytes):
-        raise InvalidChange(f"{change.table}[{change.key!r}]: a value is bytes, not {type(change.value).__name__}")
+        raise InvalidChange(
+            f"The value of {change.table}[{change.key!r}] must be bytes, not {type(change.value).__name__}."
+        )
     if len(change.value) > VALUE_BYTES_MAX:
         raise InvalidChange(
-            f"{change.table}[{change.key!r}]: a value of {len(change.value)} bytes; at most {VALUE_BYTES_MAX} are taken"
+            f"The value of {change.table}[{change.key!r}] is {len(change.value)} bytes, but the limit is "
+            f"{VALUE_BYTES_MAX}."
         )
     return size + len(change.value)
 
 
 def _check_table(table: str) -> int:
     if not (table.isidentifier() and table.isascii() and len(table) <= TABLE_NAME_BYTES_MAX):
-        raise InvalidChange(f"table {table!r}: use an ASCII identifier of at most {TABLE_NAME_BYTES_MAX} characters")
+        raise InvalidChange(
+            f"table: {table!r} is not valid. Use an ASCII identifier of at most {TABLE_NAME_BYTES_MAX} characters."
+        )
     return len(table)
 
 
 def _check_key(change: Change) -> int:
     key = change.key
     if not isinstance(key, str):
-        raise InvalidChange(f"{change.table}[{key!r}]: a key is str, not {type(key).__name__}")
+        raise InvalidChange(f"The key of {change.table}[{key!r}] must be str, not {type(key).__name__}.")
     try:
         size = len(key.encode())
     except UnicodeEncodeError:
-        raise InvalidChange(f"{change.table}[{key!r}]: a key is valid Unicode") from None
+        raise InvalidChange(f"The key of {change.table}[{key!r}] must be valid Unicode.") from None
     if size > KEY_BYTES_MAX or "\0" in key:
-        raise InvalidChange(f"{change.table}[{key!r}]: a key has at most {KEY_BYTES_MAX} bytes and no NUL")
+        raise InvalidChange(
+            f"The key of {change.table}[{key!r}] must be at most {KEY_BYTES_MAX} bytes and contain no NUL."
+        )
     return size

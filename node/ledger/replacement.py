@@ -61,7 +61,7 @@ def restore(path: Path, backup: Path, node: str) -> tuple[Backup, Path | None]:
         read = _read(backup, copy)
         made = read.origin or origin("backup")
         if made.node and made.node != node:
-            raise InvalidValue("FILE", str(backup), f"expected a backup of {node}: this is one of {made.node}")
+            raise InvalidValue("FILE", str(backup), f"This is a backup of {made.node}. Use a backup of {node}.")
         with closing(database_file.connect(copy)) as connection:
             database_file.mark(connection, made)
         return read, _put_in_place(path, copy, lock)
@@ -119,7 +119,7 @@ def _read(path: Path, copy: Path) -> Backup:
     """Read a copy of the backup at `path`."""
     if not copy.exists() or not copy.stat().st_size:
         fault = "is empty" if copy.exists() else "does not exist"
-        raise InvalidValue("FILE", str(path), f"expected a backup of a ledger; the file {fault}")
+        raise InvalidValue("FILE", str(path), f"The file {fault}. Use a ledger backup.")
     try:
         database_file.read_changes(copy)
         with closing(database_file.connect(copy)) as connection:
@@ -127,7 +127,9 @@ def _read(path: Path, copy: Path) -> Backup:
         check_rows(rows, str(path))
     except (LedgerCorrupt, sqlite3.DatabaseError) as error:
         why = _without_advice(error).replace(str(copy), "it").replace(str(path), "it")
-        raise InvalidValue("FILE", str(path), f"expected a whole backup of a ledger: {why}") from None
+        raise InvalidValue(
+            "FILE", str(path), f"The file is not an intact ledger backup: {why.removesuffix('.')}."
+        ) from None
     return Backup(rows, read_origin(rows))
 
 

@@ -81,7 +81,7 @@ def check_rows(rows: Content, where: str) -> None:
     """Raise LedgerCorrupt that names the rows which can't be read; `where` they are."""
     if bad := list(find_bad_rows(rows)):
         named = first_of([f"{row.table}/{row.key} ({row.why})" for row in bad], ROWS_NAMED_MAX)
-        raise LedgerCorrupt(f"{where} is damaged: rows can't be read: {named}; {GO_ON}")
+        raise LedgerCorrupt(f"Cannot load {where}: these rows are damaged: {named}. {GO_ON}")
 
 
 def find_bad_rows(rows: Content) -> Iterator[BadRow]:
@@ -104,7 +104,7 @@ def _why_bad(rows: Content, table: str) -> str:
             return ""
     except (msgspec.DecodeError, ValueError) as error:  # ValueError: text that is no UTF-8, keys that are no numbers
         return str(error)
-    return "it has the key of another"
+    return "its key does not match its contents"
 
 
 def _why_bad_value(key: str, value: bytes) -> str:

@@ -74,7 +74,7 @@ class LedgerWitness:
         if self.missing:
             return ""
         if self._kept.get("ledger") != _inode(self._ledger):
-            return "the ledger's file is not the one that was last written here"
+            return "the ledger file is not the one that was last written here"
         if self._kept.get("inode") != _inode(self._named(self.sequence)):
             return "the data directory is a copy"
         if self.from_elsewhere:
@@ -114,11 +114,11 @@ class LedgerWitness:
             except FileNotFoundError:
                 if self._ledger_inode:
                     raise LedgerReplaced(
-                        f"{self._path.parent} was emptied, replaced or set back while its agent ran; a restarted agent"
-                        " looks at what is there now"
+                        f"{self._path.parent} was emptied, replaced or rolled back while the agent was running. "
+                        "Restart the agent to use its current contents."
                     ) from None
             except OSError as error:
-                log.warning("the newest job can't be written down beside the ledger", why=str(error))
+                log.warning("cannot update the ledger's witness file", why=str(error))
 
     def close(self) -> None:
         """Write nothing more."""

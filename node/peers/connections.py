@@ -28,12 +28,12 @@ class _Connection(BufferedStream):
         await self.stream.send_all(request)
         head = await take_head(self)
         if head is None:
-            raise Malformed("it ended the connection without an answer")
+            raise Malformed("the connection closed without a response")
         status = head.line.split(" ")[1:2]
         if not head.line.startswith("HTTP/1.1 ") or not (status and status[0].isdigit()):
-            raise Malformed("its answer is no HTTP")
+            raise Malformed("the response is not HTTP")
         if head.length() > answer_bytes_max:
-            raise Malformed(f"the answer passes {answer_bytes_max:,} bytes")
+            raise Malformed(f"the response exceeds {answer_bytes_max:,} bytes")
         return int(status[0]), await take_body(self, head.length())
 
 
@@ -59,7 +59,7 @@ class ConnectionPool:
                 async with self._slots:
                     return await self._exchange(address, head.encode("ascii") + body, answer_bytes_max)
         except trio.TooSlowError:
-            raise AgentUnreachable(address, "no answer in time") from None
+            raise AgentUnreachable(address, "timed out") from None
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, Malformed, ValueError) as error:
             raise AgentUnreachable(address, str(error) or type(error).__name__) from error
 
@@ -91,4 +91,4 @@ async def _connect(address: str) -> _Connection:
     host, _, port = address.rpartition(":")
     with trio.move_on_after(CONNECT_TIMEOUT_S):
         return _Connection(await trio.open_tcp_stream(host.removeprefix("[").removesuffix("]"), int(port)))
-    raise OSError(f"no connection within {CONNECT_TIMEOUT_S:g} s")
+    raise OSError(f"connection timed out after {CONNECT_TIMEOUT_S:g} s")

@@ -88,18 +88,24 @@ class GossipSettings(msgspec.Struct, frozen=True):
             if name == "host" or value:
                 _parse_ip(name, value)
         if not 0 <= self.port <= 65535:
-            raise InvalidConfig("port", self.port, "give 0 to 65535")
+            raise InvalidConfig("port", self.port, "Use a port between 0 and 65535.")
         if _parse_ip("host", self.host).is_unspecified and not self.advertise:
-            raise InvalidConfig("advertise", self.advertise, f"give the address others reach {self.host} by")
+            raise InvalidConfig(
+                "advertise",
+                self.advertise,
+                f"Set the address at which other nodes reach this node, because it listens on {self.host}.",
+            )
         if self.cluster_key is None and not _parse_ip("host", self.host).is_loopback:
-            raise InvalidConfig("cluster_key", None, f"give a key: {self.host} is no loopback address")
+            raise InvalidConfig(
+                "cluster_key", None, f"A cluster key is required, because {self.host} is not a loopback address."
+            )
 
 
 def _parse_ip(name: str, value: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     try:
         return ipaddress.ip_address(value)
     except ValueError:
-        raise InvalidConfig(name, value, "give an IPv4 or IPv6 address") from None
+        raise InvalidConfig(name, value, "Use an IPv4 or IPv6 address.") from None
 
 
 class GossipService:
@@ -202,7 +208,7 @@ class GossipService:
     def machine(self) -> Gossip:
         """The machine inside; only from the loop's own thread."""
         if self._machine is None:
-            raise RuntimeError("the gossip service does not run yet")
+            raise RuntimeError("The gossip service is not running yet.")
         return self._machine
 
     @property
@@ -385,7 +391,7 @@ class GossipService:
         self._settling = False
 
     def _give_up_name(self, taken_at: Address) -> None:
-        logger.error("another node has the name %s, at %s:%s", self.settings.name, *taken_at)
+        logger.error("node name %s is already in use at %s:%s", self.settings.name, *taken_at)
         self.taken_at = taken_at
         self.name_taken.set()
 
@@ -461,6 +467,6 @@ class GossipService:
         try:
             await trio.to_thread.run_sync(self._identity.save, identity, peers)
         except OSError as error:
-            logger.warning("could not keep %s: %s", self._identity.path, error)
+            logger.warning("cannot write %s: %s", self._identity.path, error)
             return False
         return True

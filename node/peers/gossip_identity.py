@@ -43,7 +43,7 @@ class GossipIdentity:
             peers = tuple((str(host), int(port)) for host, port in kept["peers"])
             return Saved(str(kept["name"]), int(kept["boot_epoch"]), str(kept.get("host", "")), peers)
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-            logger.warning("%s: can't be read (%s); starts are ordered by the clock", self.path, error)
+            logger.warning("cannot read %s (%s); deriving the boot epoch from the clock", self.path, error)
             return Saved()
 
     def load(self, wall_s: int) -> tuple[int, tuple[Address, ...]]:

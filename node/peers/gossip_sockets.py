@@ -63,7 +63,7 @@ def bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
             listener.close()
             if attempts and error.errno == errno.EADDRINUSE:
                 continue
-            raise OSError(error.errno, f"gossip can't listen on {host}:{port}: {error.strerror}") from None
+            raise OSError(error.errno, f"Cannot listen for gossip on {host}:{port}: {error.strerror}.") from None
         return udp, listener
 
 

@@ -105,7 +105,7 @@ class KeyRotation:
             without = [row for row in before.nodes if key_id not in row.ids]
             if without:
                 why = ", ".join(f"{row.node} ({row.why})" if row.why else row.node for row in without)
-                raise KeysNotSettled(f"key {key_id} is not used yet, because these nodes may not have it: {why}")
+                raise KeysNotSettled(f"Cannot switch to key {key_id} yet, because these nodes may not have it: {why}.")
             return await self._spread(scratch)
 
     async def remove(self, key_id: str) -> KeyTable:
@@ -128,7 +128,7 @@ class KeyRotation:
             await self._take(ClusterKeys(self._held.version + 1, wanted.keys))
         table = await self.table()
         if self._held.keys != wanted.keys:
-            raise KeysNotSettled("another order came in between and went before; look at the keys and order again")
+            raise KeysNotSettled("A concurrent key change took precedence. Run `fofoca keys list`, then try again.")
         return table
 
     # --- between nodes
@@ -147,7 +147,7 @@ class KeyRotation:
             if not isinstance(await self._compare(node), str) or node not in self._alive():
                 return
             await trio.sleep(pause_s)
-        log.warning("keys not compared with a node that appeared", node=node)
+        log.warning("cannot synchronize keys with a node that came up", node=node)
 
     async def _compare(self, node: str) -> ClusterKeys | str:
         """Tell a node this node's keys; return the keys it holds then, or why they are not known."""
@@ -159,7 +159,7 @@ class KeyRotation:
         except (Busy, KeysNotSettled) as error:
             return str(error)
         except msgspec.DecodeError:
-            return "its answer makes no sense; is it of another version?"
+            return "cannot decode its response; it may run a different version"
         return theirs
 
     async def _on_keys(self, sender: str, payload: bytes) -> bytes:
@@ -176,16 +176,16 @@ class KeyRotation:
                 KeyRing(*keys.keys)
                 await trio.to_thread.run_sync(write_keys, self._path, keys)
             except InvalidKey as error:
-                raise KeysNotSettled(f"node {self._peers.name} can't hold these keys: {error}") from None
+                raise KeysNotSettled(f"Node {self._peers.name} cannot use these keys. {error}") from None
             except OSError as error:
-                why = f"node {self._peers.name} can't write {self._path}: {error.strerror}"
-                log.error("the cluster's keys were not changed here", why=why)
+                why = f"Node {self._peers.name} cannot write {self._path}: {error.strerror}."
+                log.error("cannot apply the new cluster keys", why=why)
                 raise KeysNotSettled(why) from None
             self._held = keys
             self._ring.replace(*keys.keys)
         self.changed()
         seals, *others = _ids(keys)
-        log.info("the cluster's keys changed", version=keys.version, seals=seals, others=" ".join(others))
+        log.info("cluster keys changed", version=keys.version, seals=seals, others=" ".join(others))
 
     @staticmethod
     def _row(node: str, answer: ClusterKeys | str) -> NodeKeys:

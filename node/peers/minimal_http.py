@@ -25,9 +25,9 @@ class Head(NamedTuple):
         """Return the length of the body. Raises Malformed if it is not declared."""
         length = read_length(self.fields.get("content-length", ""))
         if length is None:
-            raise Malformed("it does not declare its length")
+            raise Malformed("Content-Length is missing or invalid")
         if "transfer-encoding" in self.fields:
-            raise Malformed("it is encoded for its transfer")
+            raise Malformed("Transfer-Encoding is not supported")
         return length
 
 
@@ -37,16 +37,16 @@ async def take_head(stream: BufferedStream) -> Head | None:
         head = await next_head(stream.buffer, stream.more, HEAD_BYTES_MAX)
         line, fields = read_head(head or b"")
     except HeadTooLarge:
-        raise Malformed(f"its head passes {HEAD_BYTES_MAX:,} bytes") from None
+        raise Malformed(f"the headers exceed {HEAD_BYTES_MAX:,} bytes") from None
     except Malformed:
-        raise Malformed("a line of its head is no field") from None
+        raise Malformed("a header line is malformed") from None
     if head is None:
         if stream.buffer:
-            raise Malformed("the connection ended in the middle of a head")
+            raise Malformed("the connection closed in the middle of the headers")
         return None
     named = {name.lower(): value for name, value in fields}
     if len(named) != len(fields):
-        raise Malformed("a field is repeated")
+        raise Malformed("a header is repeated")
     return Head(line, named)
 
 
@@ -54,7 +54,7 @@ async def take_body(stream: BufferedStream, length: int) -> bytes:
     """Take the next `length` bytes; Malformed if fewer come."""
     while len(stream.buffer) < length:
         if not await stream.more():
-            raise Malformed("the connection ended in the middle of a body")
+            raise Malformed("the connection closed in the middle of the body")
     body = bytes(stream.buffer[:length])
     del stream.buffer[:length]
     return body

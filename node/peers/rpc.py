@@ -118,7 +118,7 @@ class Peers:
     ) -> None:
         """Add or change a node: its number (None: none yet), the `host:port` of its API, and its timelines."""
         if name not in self._addresses and len(self._addresses) >= MEMBERS_MAX:
-            raise Busy(f"this node keeps the addresses of {MEMBERS_MAX:,} nodes at most")
+            raise Busy(f"Cannot add node {name}: the address book is limited to {MEMBERS_MAX:,} nodes.")
         self.remove_member(name)
         self._addresses[name] = api_address
         if number is not None:
@@ -144,18 +144,18 @@ class Peers:
         """Call a method on another node. Raises PeerUnreachable, PeerRefused; Busy when too many calls wait for it."""
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         call = _Call(node, method, timeout_s, payload)
-        with _counted(self._outbound, (node, method), f"node {node} has too many unanswered calls of this node"):
+        with _counted(self._outbound, (node, method), f"Too many calls to node {node} are pending. Try again later."):
             with trio.move_on_after(timeout_s):
                 answer = await self._carry_out(self.name, call) if node == self.name else await self._send(call)
                 if answer.refusal:
                     raise PeerRefused(node, answer.refusal)
                 return answer.payload
-        raise PeerUnreachable(node, f"no answer to {method} within {timeout_s:g} s")
+        raise PeerUnreachable(node, f"{method} timed out after {timeout_s:g} s")
 
     async def _send(self, call: _Call) -> _Answer:
         address = self.address_of(call.to)
         if address is None:
-            raise PeerUnreachable(call.to, "its address is not known here")
+            raise PeerUnreachable(call.to, "its address is unknown")
         sealed = self._sealer.seal(_encode(call))
         ticket = self._new_ticket() if len(sealed) > STRANGERS_BODY_BYTES_MAX else None
         try:
@@ -163,14 +163,16 @@ class Peers:
         except AgentUnreachable as error:
             raise PeerUnreachable(call.to, str(error)) from None
         if status != 200:
-            raise PeerRefused(call.to, f"it answered a call with HTTP status {status}")
+            raise PeerRefused(call.to, f"it responded with HTTP status {status}")
         try:
             sender, reply = self._sealer.open(body, self._sealer.nonce_of(sealed))
             answer = _decode_answer(reply)
         except (BadPacket, msgspec.DecodeError) as error:
-            raise PeerRefused(call.to, f"its answer can't be opened ({error}); is it of this cluster?") from None
+            raise PeerRefused(
+                call.to, f"cannot decrypt its response ({error}); it may belong to another cluster"
+            ) from None
         if sender != call.to:
-            raise PeerRefused(call.to, f"node {sender} answered in its place; is the address right?")
+            raise PeerRefused(call.to, f"node {sender} responded instead; check the address")
         return answer
 
     # --- being called
@@ -209,10 +211,10 @@ class Peers:
         except msgspec.DecodeError as error:
             return self._refuse("malformed", str(error))
         if call.to != self.name:
-            return self._refuse("misdirected", f"node {sender} meant node {call.to[:64]}")
-        answer = _Answer(f"no answer within {call.timeout_s:g} s", b"")
+            return self._refuse("misdirected", f"node {sender} addressed the call to node {call.to[:64]}")
+        answer = _Answer(f"timed out after {call.timeout_s:g} s", b"")
         try:
-            with _counted(self._inbound, (sender, call.method), "too many calls at once"):
+            with _counted(self._inbound, (sender, call.method), "too many concurrent calls"):
                 with trio.move_on_after(min(max(call.timeout_s, 0.0), TIMEOUT_S_MAX)):
                     answer = await self._carry_out(sender, call)
         except Busy as error:
@@ -223,7 +225,7 @@ class Peers:
         self.refused[reason] += 1
         if reason == "key":
             self.unknown_key.set()
-        log.warning("refused a node's call", reason=reason, why=why)
+        log.warning("rejected a call from a node", reason=reason, why=why)
         return 401, b""
 
     async def _carry_out(self, sender: str, call: _Call) -> _Answer:
@@ -237,11 +239,11 @@ class Peers:
         except (CallerError, Busy, PeerRefused, PeerUnreachable) as error:
             return _Answer(str(error), b"")
         except msgspec.DecodeError as error:
-            log.warning("a call can't be understood", method=call.method, sender=sender, why=str(error))
-            return _Answer(f"{call.method} can't be understood there, as if it were of another version: {error}", b"")
+            log.warning("cannot decode a call", method=call.method, sender=sender, why=str(error))
+            return _Answer(f"cannot decode {call.method}, possibly because of a version mismatch: {error}", b"")
         except Exception:  # A bug in one method must not end the agent; its log has it.
-            log.exception("a method failed", method=call.method, sender=sender)
-            return _Answer(f"an error in {call.method}; that node's log has more", b"")
+            log.exception("RPC method failed", method=call.method, sender=sender)
+            return _Answer(f"internal error in {call.method}; see that node's log", b"")
 
     async def close(self) -> None:
         self._connections.close()

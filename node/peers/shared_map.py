@@ -59,7 +59,7 @@ class SharedMap(Generic[E]):
         except FileNotFoundError:
             pass
         except ValueError as error:
-            raise HostError(f"{path} is damaged ({error}); remove it: other nodes have the same") from None
+            raise HostError(f"{path} is damaged ({error}). Delete it; the other nodes have a copy.") from None
 
     def entries(self) -> list[E]:
         """Return everything that is known, removed keys included."""
@@ -144,7 +144,7 @@ class MapExchange(Generic[E]):
             answer = await self._peers.call(node, self._method, encode(entries), TELL_TIMEOUT_S)
             await self.take(self._map.decode(answer))
         except (PeerError, Busy, ValueError) as error:  # it is told again when it comes up the next time
-            log.info("a node was not told", what=self._method, node=node, why=str(error))
+            log.info("cannot synchronize a shared map with a node", what=self._method, node=node, why=str(error))
             return False
         return True
 
@@ -159,6 +159,6 @@ class MapExchange(Generic[E]):
         try:
             await self._map.keep()
         except OSError as error:
-            log.error("what nodes share can't be written down", what=self._method, why=str(error))
+            log.error("cannot write a shared map", what=self._method, why=str(error))
         for entry in newer:
             await self._took(former.get(self._map.key(entry)), entry)

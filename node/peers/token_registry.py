@@ -66,7 +66,9 @@ class TokenRegister:
                 held = _decode(path.read_bytes())
                 self._seen, self._revoked = {each.id: each for each in held.seen}, dict(held.revoked)
             except (OSError, msgspec.MsgspecError) as error:
-                log.error("revoked tokens can't be read; other nodes tell them again", path=str(path), why=str(error))
+                log.error(
+                    "cannot read the revoked tokens; recovering them from other nodes", path=str(path), why=str(error)
+                )
                 set_aside_if_damaged(path, error)
         peers.register(METHOD, self._on_revoked)
 
@@ -98,8 +100,8 @@ class TokenRegister:
         told = await of_all(self._alive(), self.tell)
         if failed and not any(told.values()):
             raise DiskFull(
-                f"token {id_} opens nothing now, but that can't be written down ({failed}): "
-                "it is good again if this agent restarts before it can"
+                f"Token {id_} is revoked, but the revocation cannot be saved ({failed}). "
+                "The token becomes valid again if this agent restarts before the write succeeds."
             )
         return sorted(node for node, answered in told.items() if not answered)
 
@@ -154,7 +156,7 @@ class TokenRegister:
             try:
                 await trio.to_thread.run_sync(write_durably, self._path, content, 0o600)
             except OSError as error:
-                log.error("which tokens are revoked can't be written", path=str(self._path), why=str(error))
+                log.error("cannot write the revoked tokens", path=str(self._path), why=str(error))
                 return error.strerror or str(error)
         return ""
 

@@ -23,7 +23,8 @@ def together(components: Sequence[Mapping[str, str]]) -> tuple[dict[str, Any], i
         for name in OF_ALL:
             if options.get(name, first.get(name)) != first.get(name):
                 expected = (
-                    f"expected the same for all components ({first.get(name, 'none')}): their nodes are of one kind"
+                    f"All components must use the same value ({first.get(name, 'none')}), because a job has only one "
+                    "kind of node."
                 )
                 raise InvalidValue(name, options[name], expected)
         size, tasks = sizes({**inherited, **options})

@@ -92,7 +92,7 @@ def _is_entry(line: str) -> bool:
 def _options(words: list[str]) -> Parsed:
     options = SBATCH.parse(words, anywhere=True)
     if options.words:
-        raise OptionError(f"no option: {options.words[0]}")
+        raise OptionError(f"not an option: {options.words[0]}")
     return options
 
 
@@ -100,5 +100,5 @@ def _parted(line: str, variables: dict[str, str]) -> tuple[str, str]:
     """Return when a job runs, and its command with the crontab's own variables filled in."""
     entry = _ENTRY.fullmatch(line.rstrip())
     if entry is None:
-        raise OptionError("expected five fields for the time, or one such as @daily, and a command")
+        raise OptionError("expected five time fields or a keyword such as @daily, followed by a command")
     return entry[1], re.sub(r"\$(\w+)", lambda name: variables.get(name[1], name[0]), entry[2].replace("\\%", "%"))

@@ -62,10 +62,12 @@ def check_script(content: bytes) -> str:
     if not content.strip():
         raise OptionError(f"Batch script {'contains only whitespace' if content else 'is empty'}!")
     if (encoding := encoding_of(content[:SAMPLE_BYTES])) != "utf-8":
-        fault = "begins with a byte order mark" if encoding == "utf-8-sig" else f"is text in {encoding[:6].upper()}"
-        raise OptionError(f"Batch script {fault}, which hides its #! from the kernel; save it as UTF-8 without a mark")
+        fault = "begins with a byte order mark" if encoding == "utf-8-sig" else f"is encoded in {encoding[:6].upper()}"
+        raise OptionError(
+            f"Batch script {fault}, so the kernel cannot read its #! line. Save it as UTF-8 without a byte order mark."
+        )
     if b"\0" in content:
-        raise OptionError("Batch script contains NUL characters; is it a program? Use --wrap to run one")
+        raise OptionError("Batch script contains NUL characters. To run a binary program, use --wrap.")
     if not content.startswith(b"#!"):
         raise OptionError(
             "This does not look like a batch script.  The first\n"
@@ -80,4 +82,6 @@ def check_script(content: bytes) -> str:
         return content.decode()
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise OptionError(f"Batch script, line {line}: {legacy_word(error)} is not UTF-8; save it as UTF-8") from None
+        raise OptionError(
+            f"Batch script, line {line}: {legacy_word(error)} is not valid UTF-8. Save the script as UTF-8."
+        ) from None

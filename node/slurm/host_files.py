@@ -29,8 +29,8 @@ def _read(field: str, path: str) -> str:
             text = decode_text(file.read(BYTES_MAX))
     except (OSError, BadText) as error:
         why = error.strerror if isinstance(error, OSError) else error
-        raise InvalidValue(field, path, f"expected a file of host names ({why})") from None
+        raise InvalidValue(field, path, f"Cannot read the host file: {why}.") from None
     names = ",".join(NOT_NAMES.sub("", text).replace(",", " ").split())
     if not names:
-        raise InvalidValue(field, path, "expected a file of host names (it has none)")
+        raise InvalidValue(field, path, "The file contains no host names.")
     return names

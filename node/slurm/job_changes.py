@@ -63,7 +63,7 @@ def _sizes(fields: Mapping[str, str], asked: Mapping[str, Any], nodes_max: int) 
     if "NumNodes" in fields:
         nodes = _number("NumNodes", fields["NumNodes"].partition("-")[0])
         if nodes > nodes_max:
-            raise InvalidValue("NumNodes", nodes, f"expected at most the {nodes_max} that there are")
+            raise InvalidValue("NumNodes", nodes, f"The cluster has only {nodes_max} nodes.")
         body["gang"] = {"nodes": nodes}
     if "NumCPUs" in fields:
         cores = -(-_number("NumCPUs", fields["NumCPUs"].partition("-")[0]) // max(1, nodes))
@@ -77,7 +77,7 @@ def _sizes(fields: Mapping[str, str], asked: Mapping[str, Any], nodes_max: int) 
 
 def _until_s(end: str, start_unix_s: float) -> int:
     if not start_unix_s:
-        raise InvalidValue("EndTime", end, "it is for a job that runs; give this one a TimeLimit")
+        raise InvalidValue("EndTime", end, "EndTime applies only to running jobs. Set TimeLimit instead.")
     return round(_moment("EndTime", end) - start_unix_s)
 
 
@@ -99,7 +99,7 @@ def _time_limit_s(value: str, asked: Mapping[str, Any]) -> float | None:
         return parse_time(value)
     limit_s: float | None = asked.get("time_limit_s")
     if limit_s is None:
-        raise OptionError("error: the job has no time limit to change; name one without a sign")
+        raise OptionError("error: The job has no time limit to adjust. Specify a limit without + or -.")
     return limit_s + (parse_time(value[1:]) or 0.0) * (-1 if value[0] == "-" else 1)
 
 

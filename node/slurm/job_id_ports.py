@@ -26,8 +26,9 @@ def port_doubt(script: str) -> str:
         ports = divisor // math.gcd(divisor, SHORT_NUMBER_MAX + 1)
         if ports < min(PORTS_MIN, divisor):
             return (
-                f"line {number} makes a port of the end of the job's id, and ids here end in few ways ({ports}): jobs "
-                f"on one node may get the same port; take SLURM_JOB_ID % {divisor - 1}, or submit with --network=bridge"
+                f"line {number} derives a port from the last digits of the job ID, which take few distinct values in "
+                f"Fofoca ({ports}). Jobs on one node may get the same port. "
+                f"Use SLURM_JOB_ID % {divisor - 1}, or submit with --network=bridge."
             )
     return ""
 

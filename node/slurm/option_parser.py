@@ -26,7 +26,7 @@ class Meaning(Enum):
     """What becomes of an option here."""
 
     USED = "used"
-    PASSED_OVER = "passed over"
+    PASSED_OVER = "ignored"
     REFUSED = "refused"
 
 
@@ -86,8 +86,8 @@ def refuse(parsed: Parsed, table: Table) -> list[str]:
     given = [table.options[name] for name in parsed.values]
     for option in given:
         if option.meaning is Meaning.REFUSED:
-            raise OptionError(f"--{option.name} can't be honoured: {option.why}")
-    return [f"--{each.name} is passed over: {each.why}" for each in given if each.meaning is Meaning.PASSED_OVER]
+            raise OptionError(f"--{option.name} is not supported: {option.why}")
+    return [f"--{each.name} is ignored: {each.why}" for each in given if each.meaning is Meaning.PASSED_OVER]
 
 
 def _shown_value(option: Option) -> str:
@@ -136,7 +136,7 @@ class Table:
         for each in sorted(self.options.values(), key=lambda option: (option.name in HELP, option.name.lower())):
             short = f"-{each.short}, " if each.short else "    "
             why = each.why if each.meaning is Meaning.USED else f"{each.meaning.value}: {each.why}"
-            why = f"the same as --{each.same_as}" if each.same_as and not each.says else why
+            why = f"same as --{each.same_as}" if each.same_as and not each.says else why
             rows += [*["", "Help options:"] * (each.name == HELP[0])]
             rows.append(f"  {short}--{each.name}{_shown_value(each)}".ljust(40) + why)
         return "\n".join(map(str.rstrip, rows))

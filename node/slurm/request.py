@@ -133,7 +133,7 @@ def _environment(options: Mapping[str, str], submission: Submission) -> dict[str
 def doubts(options: Mapping[str, str], directory: str) -> Iterator[str]:
     """Yield what the submitter may not have meant: it is taken all the same."""
     if options.get("qos", QOS) != QOS:
-        yield f"--qos={options['qos']} is passed over: the only one here is {QOS}"
+        yield f"--qos={options['qos']} is ignored: the only QOS is {QOS}"
     least, tasks = options.get("nodes", "").partition("-")[0], options.get("ntasks", "")
     if least.isdecimal() and tasks.isdecimal() and 0 < int(tasks) < int(least):
         yield f"Warning: can't run {tasks} processes on {least} nodes, setting nnodes to {tasks}"
@@ -142,13 +142,13 @@ def doubts(options: Mapping[str, str], directory: str) -> Iterator[str]:
         folder = os.path.normpath(os.path.dirname(written))
         if own := next((each for each in OWN_FOLDERS if folder == each or folder.startswith(f"{each}/")), ""):
             end = (
-                "what is written there goes with it"
+                "the file will be deleted when the job finishes"
                 if folder == own
-                else "the job will fail, for it has no such folder"
+                else "the job will fail because that directory does not exist there"
             )
-            yield f"files below {own} are the job's own on its node: --{name} wants to write to {folder}, and {end}"
+            yield f"--{name} writes to {folder}, but each job has a private {own} on its node: {end}"
         elif "%" not in folder and not os.path.isdir(folder):
-            yield f"the job will fail unless there is a folder {folder} when it starts: --{name} wants to write there"
+            yield f"--{name} writes to {folder}: the job will fail unless this directory exists when it starts"
 
 
 def environment(export: str, own: Mapping[str, str]) -> dict[str, str]:
@@ -231,10 +231,13 @@ def _constraints(options: Mapping[str, str], *, several_nodes: bool) -> list[str
     asked = options.get("constraint", "").strip()
     if "*" in asked:
         raise InvalidValue(
-            "constraint", asked, "a job has one kind of nodes: leave counts out, or submit a job for each"
+            "constraint", asked, "A job has only one kind of node. Remove the counts, or submit one job for each kind."
         )
     if "[" in asked and several_nodes:
-        sharing = "nodes can't be made to share one of several features: name one, or allow a mix by a|b"
+        sharing = (
+            "Requiring all nodes to share one of several features is not supported. "
+            "Name one feature, or allow a mix with a|b."
+        )
         raise InvalidValue("constraint", asked, sharing)
     constraints = [asked.replace("[", "(").replace("]", ")")] if asked else []
     if options.get("exclude"):

@@ -19,14 +19,14 @@ def _refused(why: str, *names: str, value: Value = Value.REQUIRED) -> list[Optio
 
 
 SIZES = [
-    Option("ntasks", "n", why="tasks to have cores for, on as many nodes as they need; srun starts them"),
-    Option("nodes", "N", why="nodes to deal the tasks to; of a range as few as do"),
-    Option("ntasks-per-node", why="tasks on each node, one by default"),
-    Option("cpus-per-task", "c", why="cores for each task"),
-    Option("mem", why="memory on each node; 0 is all of it"),
-    Option("mem-per-cpu", why="memory for each core, 512M by default"),
-    Option("gres", why="what each node is to have besides, such as gpu:a100:2"),
-    Option("gpus", "G", why="GPUs of the whole job"),
+    Option("ntasks", "n", why="number of tasks that srun can start, on as many nodes as needed"),
+    Option("nodes", "N", why="number of nodes (for a range, the fewest that suffice)"),
+    Option("ntasks-per-node", why="number of tasks per node (default: 1)"),
+    Option("cpus-per-task", "c", why="number of cores per task"),
+    Option("mem", why="memory per node (0: all memory)"),
+    Option("mem-per-cpu", why="memory per core (default: 512M)"),
+    Option("gres", why="generic resources per node, such as gpu:a100:2"),
+    Option("gpus", "G", why="number of GPUs for the whole job"),
 ]
 
 # What sbatch, srun and salloc share: a request for resources.
@@ -46,29 +46,29 @@ REQUEST = (
         Option("tasks-per-node", same_as="ntasks-per-node"),
         Option("cluster", same_as="clusters"),
     ]
-    + _passed_over("there are no such things to choose here", "core-spec/S", "cpu-freq", "distribution/m", "gpu-bind",
+    + _passed_over("Fofoca has no such setting", "core-spec/S", "cpu-freq", "distribution/m", "gpu-bind",
                    "gpu-freq", "gres-flags", "hint", "mem-bind", "power", "sockets-per-node", "switches", "thread-spec",
                    "threads-per-core", "extra-node-info/B", "tres-bind", "segment", "context")
-    + _passed_over("a node is one socket here", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
-    + _passed_over("it is no more than a wish", "prefer", "time-min")
-    + _passed_over("it is no more than a wish", "contiguous", "spread-job", "use-min-nodes", value=Value.NONE)
-    + _passed_over("there is one cluster", "clusters/M", "cluster-constraint")
-    + _passed_over("it is for who reads Slurm's records", "wckey", "profile", "acctg-freq", "extra", "mcs-label")
-    + _passed_over("partitions have what it would say", "qos/q")
-    + _passed_over("capacity is shared by what is asked for", "oversubscribe/s", value=Value.NONE)
-    + _passed_over("nodes are ready as they are", "reboot", "stepmgr", value=Value.NONE)
-    + _passed_over("jobs find free ports by themselves", "resv-ports", value=Value.OPTIONAL)
+    + _passed_over("each node counts as one socket", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
+    + _passed_over("it is only a preference", "prefer", "time-min")
+    + _passed_over("it is only a preference", "contiguous", "spread-job", "use-min-nodes", value=Value.NONE)
+    + _passed_over("there is only one cluster", "clusters/M", "cluster-constraint")
+    + _passed_over("it only affects Slurm's accounting records", "wckey", "profile", "acctg-freq", "extra", "mcs-label")
+    + _passed_over("partitions provide these settings", "qos/q")
+    + _passed_over("capacity is shared according to resource requests", "oversubscribe/s", value=Value.NONE)
+    + _passed_over("nodes need no preparation", "reboot", "stepmgr", value=Value.NONE)
+    + _passed_over("jobs find free ports themselves", "resv-ports", value=Value.OPTIONAL)
     + _passed_over("a job starts when all its nodes are ready", "delay-boot", "wait-all-nodes")
-    + _passed_over("a lost node ends or requeues its tasks", "no-kill/k", value=Value.OPTIONAL)
-    + _passed_over("limits are the node's own", "propagate", value=Value.OPTIONAL)
+    + _passed_over("tasks on a failed node are stopped or requeued", "no-kill/k", value=Value.OPTIONAL)
+    + _passed_over("the node's resource limits apply", "propagate", value=Value.OPTIONAL)
     + _refused("there are no burst buffers", "bb", "bbf")
     + _refused("use --image with an image of this cluster", "container", "container-id")
-    + _refused("jobs run as who submits them", "uid", "gid")
+    + _refused("jobs run as the submitting user", "uid", "gid")
     + _refused("use --time and --begin", "deadline")
-    + _refused("say how many there are by --ntasks", "ntasks-per-tres")
+    + _refused("use --ntasks", "ntasks-per-tres")
 )  # fmt: skip
 
-NO_LOGIN = _passed_over("a job has the variables that --export names", "get-user-env", value=Value.OPTIONAL)
+NO_LOGIN = _passed_over("--export selects the job's variables", "get-user-env", value=Value.OPTIONAL)
 IMAGE = used("image")
 """Ours: another image than the node's own software."""
 
@@ -79,8 +79,8 @@ SBATCH = Table(
     + used("kill-on-invalid-dep")
     + used("get-user-env", value=Value.OPTIONAL)
     + used("parsable", "test-only", "wait/W", value=Value.NONE)
-    + _passed_over("it is no more than a wish", "batch")
-    + _refused("name the variables by --export", "export-file")
+    + _passed_over("it is only a preference", "batch")
+    + _refused("list the variables in --export", "export-file")
     + _passed_over("#PBS lines are never read", "ignore-pbs", value=Value.NONE)
 )
 
@@ -93,18 +93,19 @@ SRUN = Table(
     + used("immediate/I", "kill-on-bad-exit/K", "overlap", "pty", value=Value.OPTIONAL)
     + used("label/l", "multi-prog", "oversubscribe/s", "preserve-env/E", "quit-on-interrupt", "test-only", "whole",
             value=Value.NONE)
-    + _passed_over("other jobs may have the same cores", "cpu-bind")
+    + _passed_over("other jobs may share the same cores", "cpu-bind")
     + [Option("cpu_bind", same_as="cpu-bind"), Option("mem_bind", same_as="mem-bind")]
-    + _passed_over("a step has the cores that it asks for, and no others", "exact", value=Value.NONE)
-    + _passed_over("it is what srun does", "disable-status/X", "interactive", "unbuffered/u", "external-launcher",
+    + _passed_over("a step always gets exactly the cores that it requests", "exact", value=Value.NONE)
+    + _passed_over("srun always behaves this way", "disable-status/X", "interactive", "unbuffered/u",
+        "external-launcher",
                    value=Value.NONE)
-    + _passed_over("programs are run from where they are on each node", "bcast", "bcast-exclude", "compress",
+    + _passed_over("programs run from their path on each node", "bcast", "bcast-exclude", "compress",
                    "send-libs", value=Value.OPTIONAL)
-    + _passed_over("messages go over the nodes' own connections", "accel-bind", "msg-timeout", "slurmd-debug",
+    + _passed_over("messages use the nodes' existing connections", "accel-bind", "msg-timeout", "slurmd-debug",
                    "threads/T", "treewidth")
-    + _refused("every step is a job's", "no-allocate/Z", value=Value.NONE)
+    + _refused("every step must belong to a job", "no-allocate/Z", value=Value.NONE)
     + [Option("pack-group", same_as="het-group")]
-    + _refused("no X11 display is forwarded", "x11", value=Value.OPTIONAL)
+    + _refused("X11 forwarding is not available", "x11", value=Value.OPTIONAL)
 )  # fmt: skip
 
 SALLOC = Table(
@@ -115,8 +116,8 @@ SALLOC = Table(
     + used("immediate/I", "kill-command/K", value=Value.OPTIONAL)
     + used("kill-on-invalid-dep")
     + [Option("wait", "W", same_as="immediate")]
-    + _passed_over("no bell rings unless --bell is given", "no-bell", value=Value.NONE)
-    + _refused("no X11 display is forwarded", "x11", value=Value.OPTIONAL)
+    + _passed_over("the bell only rings with --bell", "no-bell", value=Value.NONE)
+    + _refused("X11 forwarding is not available", "x11", value=Value.OPTIONAL)
 )
 
 _VARIABLES = {

@@ -25,7 +25,7 @@ NUMBERS = frozenset({
     "cpus-per-gpu", "cpus-per-task", "mincpus", "ntasks", "ntasks-per-core", "ntasks-per-gpu", "ntasks-per-node",
     "ntasks-per-socket", "priority", "threads-per-core",
 })  # fmt: skip
-GRES_EXPECTED = "expected NAME[:TYPE][:COUNT], several parted by commas, such as gpu:2 or gpu:a100:2"
+GRES_EXPECTED = "Use a comma-separated list of NAME[:TYPE][:COUNT], such as gpu:2 or gpu:a100:2."
 _GRES = re.compile(
     r"(?:gres/)?([A-Za-z][\w.-]*)(?:[:/]([A-Za-z][\w.-]*))?(?:[:=](\d{1,9}))?(?:\(S:[\d,-]+\))?", re.ASCII
 )
@@ -62,7 +62,7 @@ def node_range(text: str) -> tuple[int, int]:
     least, _, most = text.partition("-")
     counts = [max(1, number({"nodes": each}, "nodes") or 1) for each in (least or "1", most or least)]
     if counts[1] < counts[0]:
-        raise InvalidValue("nodes", text, "expected the smaller number first")
+        raise InvalidValue("nodes", text, "The minimum must not exceed the maximum.")
     return counts[0], counts[1]
 
 
@@ -158,7 +158,7 @@ def number(options: Mapping[str, str], name: str) -> int | None:
         return None
     text = options[name]
     if not text.removeprefix("-").isdecimal() or len(text) > 12:
-        raise InvalidValue(name, text, "expected a whole number")
+        raise InvalidValue(name, text, "The value must be an integer.")
     if name in ("cpus-per-task", "ntasks") and int(text) < 1:
-        raise InvalidValue(name, text, "expected 1 or more")
+        raise InvalidValue(name, text, "The value must be at least 1.")
     return int(text)

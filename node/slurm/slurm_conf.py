@@ -22,16 +22,16 @@ _CPUS = re.compile(r"(?:^|,)cpu=(\d{1,9})", re.IGNORECASE)
 _MEMORY = re.compile(r"(?:^|,)mem=(\d{1,15}(?:\.\d+)?)([KMGTP]?)", re.IGNORECASE)
 INCLUDED_MAX = 1000
 NOT_TAKEN = {
-    "nodename": {"weight": "the order of nodes", "corespeccount": "cores kept for the system",
-                 "memspeclimit": "memory kept for the system"},
-    "partitionname": {"allowgroups": "who may use it by group", "allowqos": "who may use it by QOS", "qos": "its QOS",
-                      "maxnodes": "a job's most nodes", "oversubscribe": "sharing processors",
-                      "priorityjobfactor": "its weight", "exclusiveuser": "nodes for one user at a time",
-                      "denyaccounts": "who may not use it", "maxcpuspernode": "its share of each node"},
-    "": {"jobsubmitplugins": "the site's own rules at submission",
-         "accountingstorageenforce": "limits of QOS", "include": "a file that can't be read",
-         "priorityweightjobsize": "order by size", "priorityweightqos": "order by QOS",
-         "priorityweightpartition": "order by partition", "priorityweighttres": "order by resources"},
+    "nodename": {"weight": "node ordering", "corespeccount": "cores reserved for the system",
+                 "memspeclimit": "memory reserved for the system"},
+    "partitionname": {"allowgroups": "access by group", "allowqos": "access by QOS", "qos": "partition QOS",
+                      "maxnodes": "maximum nodes per job", "oversubscribe": "processor sharing",
+                      "priorityjobfactor": "partition priority weight", "exclusiveuser": "exclusive nodes per user",
+                      "denyaccounts": "denied accounts", "maxcpuspernode": "CPU limit per node"},
+    "": {"jobsubmitplugins": "site-specific submission rules",
+         "accountingstorageenforce": "QOS limits", "include": "unreadable file",
+         "priorityweightjobsize": "priority by job size", "priorityweightqos": "priority by QOS",
+         "priorityweightpartition": "priority by partition", "priorityweighttres": "priority by resources"},
 }  # fmt: skip
 LIMITS = ("GrpJobs", "GrpSubmit", "GrpWall", "GrpTRESMins", "GrpTRESRunMins", "MaxJobs", "MaxSubmit", "MaxWall",
           "MaxTRES", "MaxTRESPerNode", "MaxTRESMins")  # fmt: skip
@@ -86,7 +86,9 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
         else:
             rules |= pairs
     if not site.nodes:
-        raise InvalidValue("slurm.conf", "", "; ".join(["expected at least one line with NodeName=", *site.not_taken]))
+        raise InvalidValue(
+            "slurm.conf", "", "; ".join(["The file must contain at least one NodeName= line", *site.not_taken])
+        )
     site.nodes = _together(site.nodes)
     site.name = rules.get("clustername", "")
     site.counts_memory = "memory" in rules.get("selecttypeparameters", "").lower()
@@ -132,9 +134,9 @@ def _not_taken(row: Mapping[str, str], *, again: bool) -> Iterator[str]:
     kinds = (each.partition("=")[0] for each in row.get("GrpTRES", "").split(","))
     yield from (f"{kind} of GrpTRES" for kind in kinds if kind not in ("", "cpu", "mem"))
     if again:
-        yield "a user's further ones (a user has one share and one limit)"
+        yield "additional associations of a user (each user has one share and one limit)"
     if row.get("Par Name", "") not in ("", "root"):
-        yield "accounts below others (all stand beside each other)"
+        yield "nested accounts (the hierarchy is flattened)"
 
 
 def _lines(text: str) -> Iterator[str]:
@@ -153,7 +155,7 @@ def _with_included(text: str, included: Callable[[str], str | None]) -> Iterator
         if more is None:
             yield line
         elif (files := files + 1) > INCLUDED_MAX:
-            raise InvalidValue("include", line[8:].strip(), "expected files that don't include each other")
+            raise InvalidValue("include", line[8:].strip(), "Files must not include each other in a cycle.")
         else:
             left += [*_lines(more)][::-1]
 
@@ -194,7 +196,7 @@ def _number(pairs: Mapping[str, str], name: str, default: int) -> int:
     if not text:
         return default
     if not text.isdigit() or len(text) > 12:
-        raise InvalidValue(name, text, "expected a whole number")
+        raise InvalidValue(name, text, "The value must be an integer.")
     return int(text)
 
 

@@ -17,7 +17,7 @@ from node.slurm.sizes import GPU, extras_named, gpus_of_task
 ASKED_BY = ("gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task", "gres", "tres-per-task")
 OF_JOB = {"SLURM_GPUS_PER_TASK": "gpus-per-task", "SLURM_TRES_PER_TASK": "tres-per-task", "SLURM_GPU_BIND": "gpu-bind"}
 """What a job was told that its steps do as well."""
-BINDS = "expected none, closest, single:TASKS, per_task:GPUS or map_gpu:LIST"
+BINDS = "Use none, closest, single:TASKS, per_task:GPUS or map_gpu:LIST."
 SEE = """case $SLURM_LOCALID in %s esac
 for name in CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES ZE_AFFINITY_MASK; do
 eval "all=\\${$name-}"

@@ -111,10 +111,10 @@ def passed_over(parsed: Parsed, table: Table) -> list[str]:
     """Return what to tell about options that mean nothing for a step; OptionError for one that can't be honoured."""
     told = refuse(parsed, table)
     if "image" in parsed:
-        raise OptionError("--image can't be honoured: a step has its job's image")
+        raise OptionError("--image is not supported: a step uses its job's image")
     named = {line.split()[0] for line in told}
     others = [f"--{name}" for name in parsed.values if name not in OF_STEPS]
-    return told + [f"{name} is passed over: a step has what its job has" for name in others if name not in named]
+    return told + [f"{name} is ignored: a step uses its job's settings" for name in others if name not in named]
 
 
 def described(parsed: Parsed) -> list[str]:
@@ -163,7 +163,7 @@ def _number(parsed: Parsed, name: str) -> int:
     if not text:
         return 0
     if not re.fullmatch(r"\d{1,9}", text, re.ASCII):
-        raise InvalidValue(name, parsed.get(name), "expected a whole number")
+        raise InvalidValue(name, parsed.get(name), "The value must be a non-negative integer.")
     return int(text)
 
 

@@ -12,8 +12,8 @@ from node.base.errors import InvalidValue
 
 UNLIMITED = frozenset({"unlimited", "infinite", "-1"})
 
-TIME_EXPECTED = "expected minutes, MM:SS, HH:MM:SS, D-HH, D-HH:MM or D-HH:MM:SS"
-MEMORY_EXPECTED = "expected megabytes, or a number with K, M, G or T"
+TIME_EXPECTED = "Use minutes, MM:SS, HH:MM:SS, D-HH, D-HH:MM or D-HH:MM:SS."
+MEMORY_EXPECTED = "Use a number of megabytes, or a number followed by K, M, G or T."
 
 _DAYS = re.compile(r"(\d{1,9})-(\d{1,9})(?::(\d{1,9}))?(?::(\d{1,9}))?", re.ASCII)
 _CLOCK = re.compile(r"(\d{1,9})(?::(\d{1,9}))?(?::(\d{1,9}))?", re.ASCII)
@@ -57,7 +57,7 @@ def parse_signal(text: str) -> int:
     name = text.strip().upper().removeprefix("SIG")
     number = int(name) if name.isdecimal() and len(name) < 3 else getattr(signal, f"SIG{name}", None)
     if not isinstance(number, int) or not 0 < number < signal.NSIG:
-        raise InvalidValue("signal", text, "expected a signal's name or number")
+        raise InvalidValue("signal", text, "Use a signal name or number.")
     return int(number)
 
 

@@ -83,7 +83,7 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     old = [each for each in staying if each.version != goal.version]
     leaving = [each for each in instances if each.leaving]
     if not goal.proven and (why := _failed(goal, new)):
-        return RolloutStep(give_up=why, doing=f"version {goal.version} is given up: {why}")
+        return RolloutStep(give_up=why, doing=f"version {goal.version} failed: {why}")
     ready, coming = [each for each in new if each.ready], [each for each in new if not each.ready]
     idle, serving = [each for each in old if not each.ready], [each for each in old if each.ready]
     stop = surplus_of(new, len(new) - goal.replicas)
@@ -113,13 +113,13 @@ def _failed(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
     """Return why a new version is no good, if it isn't."""
     if goal.failures + sum(each.failures for each in new) >= FAILURES_MAX:
         why = next((each.why for each in new if each.failures and each.why), "")
-        return why or f"its instances ended {FAILURES_MAX} times before they were ready"
+        return why or f"its instances exited {FAILURES_MAX} times before becoming ready"
     lost = [each for each in new if each.failures and (each.waits_s or 0.0) >= ROOM_PATIENCE_S]
     if goal.stuck_s and lost:
-        return f"{lost[0].why or 'an instance ended'}; then other jobs took its room"
+        return f"{lost[0].why or 'an instance exited'}; other jobs then took its capacity"
     if goal.stuck_s >= STUCK_S:
         why = next((f": {each.why}" for each in new if not each.ready and each.why), "")
-        return f"no further instance got ready for {STUCK_S / 60:g} minutes{why}"
+        return f"no further instance became ready for {STUCK_S / 60:g} minutes{why}"
     return next((each.why for each in new if each.hopeless), "")
 
 
@@ -147,18 +147,22 @@ def _doing(
     ending: Sequence[RolloutInstance],
 ) -> str:
     said = []
-    because = "both would write to its volumes" if goal.in_place else "there is no room beside it"
+    because = (
+        "old and new instances would write to the same volumes"
+        if goal.in_place
+        else "there is no capacity for both old and new instances"
+    )
     if start:
-        said.append(f"starts {_count(start)} of version {goal.version}")
+        said.append(f"starting {_count(start)} of version {goal.version}")
     if stop:
-        said.append(f"stops {_count_old(stop)}{f' first, for {because}' if room else ''}")
+        said.append(f"stopping {_count_old(stop)}{f' first, because {because}' if room else ''}")
     if not start and not stop and coming:
         first = coming[0]
         why = f": {first.why}" if first.why else ""
         where = f" on {first.node}" if first.node and len({each.node for each in coming}) == 1 else ""
-        said.append(f"waits for {_count(len(coming))} of version {goal.version}{where}{why}")
+        said.append(f"waiting for {_count(len(coming))} of version {goal.version}{where}{why}")
     elif not said:
-        said.append(f"waits for {_count_old(ending)} to end{f' first, for {because}' if goal.in_place else ''}")
+        said.append(f"waiting for {_count_old(ending)} to stop{f' first, because {because}' if goal.in_place else ''}")
     return ", ".join(said)
 
 

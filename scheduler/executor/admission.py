@@ -59,11 +59,11 @@ class Admission(NodePart):
         if order.boot_epoch != self._boot_epoch:
             return NODE_RESTARTED, order.boot_epoch, self._boot_epoch
         if order.epoch and order.epoch < self._reporter.epoch:
-            return "the order of an older leader", order.epoch, self._reporter.epoch
+            return "the request is from an older leader", order.epoch, self._reporter.epoch
         if self._reporter.measured is None:
             return "the node is starting", 0, 0
         if not self._reporter.accepting:
-            return "the node takes nothing new", 0, 0
+            return "the node is not accepting new tasks", 0, 0
         if self._reporter.disabled:
             return self._reporter.disabled, 0, 0
         affinity = affinity_constraints(order.spec, order.job)

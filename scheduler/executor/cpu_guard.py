@@ -73,17 +73,17 @@ class CpuGuard(NodePart):
                 self._light.add(id_)
                 fx.act(WeighContainer(id_, LIGHT_PERMILLE))
                 more = format_amount("cpu", round(excess[id_]))
-                why = f"{self._me} has too little CPU, and it takes {more} more than it asked for"
-                tell_of(fx, self._me, self._allocations[id_], NoticeKind.TASK_SQUEEZED, phrase("squeezed", why))
+                why = f"{self._me} is low on CPU and the task uses {more} more than it requested"
+                tell_of(fx, self._me, self._allocations[id_], NoticeKind.TASK_SQUEEZED, phrase("throttled", why))
             elif id_ in self._light and excess[id_] < 0:
-                self._ease(fx, id_, "it takes no more than it asked for")
+                self._ease(fx, id_, "the task no longer uses more than it requested")
         for id_ in () if self.short else tuple(self._light):
-            self._ease(fx, id_, f"{self._me} has CPU again")
+            self._ease(fx, id_, f"{self._me} has enough CPU again")
 
     def _ease(self, fx: Effects, id_: AllocationId, why: str) -> None:
         self._light.discard(id_)
         fx.act(WeighContainer(id_, 1000))
-        tell_of(fx, self._me, self._allocations[id_], NoticeKind.TASK_EASED, phrase("squeezed no more", why))
+        tell_of(fx, self._me, self._allocations[id_], NoticeKind.TASK_EASED, phrase("no longer throttled", why))
 
     def _send_away(self, fx: Effects, live: Mapping[AllocationId, TaskUse]) -> None:
         """Move the batch task of the lowest tier that loses least, unless one is ending already."""
@@ -92,5 +92,5 @@ class CpuGuard(NodePart):
         chosen = choose_victim(burden_of(fx.now, self._allocations[id_], self._job_policy) for id_ in live)
         if chosen is not None and chosen.movable:
             assert isinstance(chosen.key, AllocationId)
-            why = f"{self._me} had promised more CPU than it has; {cost_of(chosen)}"
+            why = f"{self._me} committed more CPU than it has; {cost_of(chosen)}"
             self._end(fx, self._allocations[chosen.key], why, GRACE_S)

@@ -37,7 +37,7 @@ class DiskGuard(NodePart):
             return
         local = self._allocations[chosen]
         wrote, free = (_say(each, event.of_files) for each in (excess[chosen], event.free))
-        local.unhealthy = f"it wrote {wrote} more than it asked for to the disk of {self._me}, which has {free} left"
+        local.unhealthy = f"wrote {wrote} more than it requested to the disk of {self._me}, which has {free} left"
         self._end(fx, local, local.unhealthy, 0.0)
 
 

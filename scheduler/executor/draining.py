@@ -62,7 +62,7 @@ class DrainState(NodePart):
         self._set(fx, event.accepting, False, None)
         self._write(fx)
         kind = NoticeKind.NODE_UNCORDONED if event.accepting else NoticeKind.NODE_CORDONED
-        text = "takes tasks again" if event.accepting else "cordoned: it takes nothing new"
+        text = "accepting tasks again" if event.accepting else "cordoned: not accepting new tasks"
         fx.tell(Notice(kind, text, node=self._me, by=event.by))
 
     def on_drain(self, fx: Effects, event: Drain) -> None:
@@ -72,8 +72,8 @@ class DrainState(NodePart):
         self._reporter.closed_for = _reason(event)
         self._set(fx, False, True, deadline)
         self._write(fx)
-        when = "may end" if event.deadline_s is None else f"have {event.deadline_s:g} s"
-        text = f"drained: services go elsewhere, batch tasks {when}"
+        when = "may finish" if event.deadline_s is None else f"have {event.deadline_s:g} s to finish"
+        text = f"drained: services move to other nodes, batch tasks {when}"
         fx.tell(Notice(NoticeKind.NODE_DRAINED, text, node=self._me, by=event.by))
 
     def on_timer(self, fx: Effects) -> None:
@@ -113,8 +113,11 @@ class DrainState(NodePart):
             return ""
         count, names = sum(away.values()), sorted(away)
         told = first_of(names, HOMES_TOLD_MAX)
-        whose = f"{'its home is' if count == 1 else 'their homes are' if len(names) > 1 else 'their home is'} away"
-        return f"{count} task{'s' * (count != 1)} can't leave: {whose}: {told}"
+        whose = (
+            f"{'its home node is' if count == 1 else 'their home nodes are' if len(names) > 1 else 'their home node is'} "
+            "unreachable"
+        )
+        return f"{count} task{'s' * (count != 1)} cannot be moved: {whose}: {told}"
 
     def flush(self, fx: Effects) -> None:
         self._evictions.flush(fx)

@@ -171,7 +171,7 @@ class Executor(Part):
         if event.trouble and (old is None or not old.trouble):
             fx.tell(Notice(NoticeKind.NODE_UNFIT, phrase(event.trouble), node=self._me))
         elif old is not None and old.trouble and not event.trouble:
-            fx.tell(Notice(NoticeKind.NODE_FIT, "can do its work again", node=self._me))
+            fx.tell(Notice(NoticeKind.NODE_FIT, "able to run tasks again", node=self._me))
 
     def on_memory_measured(self, fx: Effects, event: MemoryMeasured) -> None:
         self.memory_guard.on_measured(fx, event)
@@ -267,7 +267,7 @@ class Executor(Part):
         self._send_condition(fx, local)
         unwell = event.condition.health is HealthState.UNHEALTHY
         if unwell and restarts(local.allocation.spec, of_image=event.condition.of_image) and not local.stopping:
-            local.unhealthy = event.condition.why or "its checks failed"
+            local.unhealthy = event.condition.why or "health checks failed"
             local.write(fx)
             self._stop(fx, local, f"unhealthy: {local.unhealthy}")
 
@@ -393,7 +393,7 @@ class Executor(Part):
         """An instance that leaves gets no new requests, and those under way have had their time: stop it."""
         local = self._allocations.get(id_)
         if local is not None and local.result is None:
-            fx.act(StopContainer(id_, self.freezer.grace_s(local), "its service needs it no more"))
+            fx.act(StopContainer(id_, self.freezer.grace_s(local), "the service no longer needs this instance"))
 
     def stop_instances(self, fx: Effects, service: str, why: str, chosen: Callable[[Allocation], bool]) -> None:
         for id_ in self.instances.of_service(service):
@@ -404,7 +404,7 @@ class Executor(Part):
     def on_lease_requests_timer(self, fx: Effects) -> None:
         """Ask for leases again, and give up what never got one."""
         for id_ in self.leases.on_timer(fx):
-            self.on_ended(fx, ContainerEnded(id_, Result(error="its home did not grant it a lease")))
+            self.on_ended(fx, ContainerEnded(id_, Result(error="its home node did not grant a lease")))
 
     def on_result_expired(self, fx: Effects, id_: AllocationId) -> None:
         """A result was kept long enough: its home is gone for good."""

@@ -103,7 +103,8 @@ class MemoryGuard(NodePart):
         if result.oom_killed and cap > 0:
             had, asked = _amounts(cap, local.allocation.spec.request.memory_bytes)
             return replace(
-                result, unhealthy=f"out of memory: {self._me} had {had} for it just then; it asked for {asked}"
+                result,
+                unhealthy=f"out of memory: {self._me} had only {had} available for the task, which requested {asked}",
             )
         return result
 
@@ -210,8 +211,8 @@ class MemoryGuard(NodePart):
         if squeezed and id_ not in self._squeezed:
             self._squeezed.add(id_)
             more = format_amount("memory", excess_bytes)
-            why = f"{self._me} has little memory left, and it has {more} more than it asked for: it can't grow"
-            tell_of(fx, self._me, self._allocations[id_], NoticeKind.TASK_SQUEEZED, phrase("squeezed", why))
+            why = f"{self._me} is low on memory and the task uses {more} more than it requested, so it cannot grow"
+            tell_of(fx, self._me, self._allocations[id_], NoticeKind.TASK_SQUEEZED, phrase("throttled", why))
         elif not self._short and id_ in self._squeezed:
             self._squeezed.discard(id_)
             tell_of(
@@ -219,7 +220,7 @@ class MemoryGuard(NodePart):
                 self._me,
                 self._allocations[id_],
                 NoticeKind.TASK_EASED,
-                phrase("may grow again", f"{self._me} has memory left"),
+                phrase("no longer throttled", f"{self._me} has enough memory again"),
             )
 
     def _relieve(self, fx: Effects, used: Mapping[AllocationId, int]) -> None:
@@ -239,10 +240,12 @@ class MemoryGuard(NodePart):
         me = self._me
         if chosen.excess_bytes > 0:
             has, asked = _amounts(used[chosen.key], local.allocation.spec.request.memory_bytes)
-            local.unhealthy = f"out of memory: it had {has} and had asked for {asked} when {me} had none left"
+            local.unhealthy = (
+                f"out of memory: the task used {has} and had requested {asked} when {me} ran out of memory"
+            )
             self._end(fx, local, local.unhealthy, GREEDY_GRACE_S)
         else:
-            self._end(fx, local, f"{me} had promised more memory than it has; {cost_of(chosen)}", USUAL_GRACE_S)
+            self._end(fx, local, f"{me} committed more memory than it has; {cost_of(chosen)}", USUAL_GRACE_S)
 
     def _freeze(self, fx: Effects, used: Mapping[AllocationId, int]) -> bool:
         """Once in each shortage, freeze the task of the lowest tier that may still grow most; return whether there was

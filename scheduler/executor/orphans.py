@@ -19,7 +19,7 @@ from scheduler.model.timeline import answers_for
 from scheduler.settings.shared import Part, Shared
 
 HOMES_TOLD_MAX = 8
-BEGAN_ANEW = "began anew without knowing it"
+BEGAN_ANEW = "restarted with no record of this task"
 
 
 class Orphans(Part):
@@ -67,10 +67,10 @@ class Orphans(Part):
             by_job.setdefault(id_.job, []).append(id_)
         for job, own in by_job.items():
             if grace_s is None:
-                kind, text = NoticeKind.TASK_CLAIMED, f"{home} knows it again"
+                kind, text = NoticeKind.TASK_CLAIMED, f"{home} has a record of this task again"
             else:
                 kind = NoticeKind.TASK_ORPHANED
-                text = f"{home} {BEGAN_ANEW}; it ends in {grace_s:g} s unless its old ledger returns"
+                text = f"{home} {BEGAN_ANEW}; the task stops in {grace_s:g} s unless the previous ledger returns"
             tasks, owner = joined((id_.index, id_.index) for id_ in own), self._allocations[own[0]].allocation.owner
             fx.tell(Notice(kind, text, node=self._me, job=job, tasks=tasks, owner=owner))
 

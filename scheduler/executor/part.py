@@ -52,8 +52,8 @@ def burden_of(now: float, local: LocalAllocation, job_policy: JobPolicy, excess_
 
 def cost_of(burden: Burden) -> str:
     if burden.lost_core_s < 120:
-        return f"{burden.lost_core_s:.2g} core seconds are lost"
-    return f"{burden.lost_core_s / 60:.3g} core minutes are lost"
+        return f"{burden.lost_core_s:.2g} core-seconds of work are lost"
+    return f"{burden.lost_core_s / 60:.3g} core-minutes of work are lost"
 
 
 def tell_of(fx: Effects, node: str, local: LocalAllocation, kind: NoticeKind, text: str) -> None:

@@ -55,7 +55,11 @@ def room_for_labels(report: Report) -> LabelRoom:
             excess -= size
             room -= size
     if excess > 0:
-        raise InvalidSpec("labels", len(report.labels), f"they are {excess} bytes longer than nodes can tell others")
+        raise InvalidSpec(
+            "labels",
+            len(report.labels),
+            f"The labels exceed the size that a node can publish by {excess} bytes. Remove or shorten some labels.",
+        )
     within = tuple(label for label in report.labels if label not in beyond)
     return LabelRoom(report.labels, within, tuple(sorted(beyond)))
 

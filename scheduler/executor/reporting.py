@@ -90,7 +90,7 @@ class NodeReporter(Part):
         """Why this node can't run anything at the moment, apart from its operator's settings; "" if it can."""
         if off_s := self.clock_check.off_s:
             way = "ahead of" if off_s > 0 else "behind"
-            return f"its clock is {abs(off_s)} s {way} most others', which refuse its calls"
+            return f"its clock is {abs(off_s)} s {way} most other nodes, which reject its calls"
         return self.measured.trouble if self.measured is not None else ""
 
     def report(self) -> Report:

@@ -59,7 +59,7 @@ class SleepingSites(NodePart):
         if local.live and fits(local.allocation.spec.request, self._capacity.free + self._capacity.reserved(id_)):
             self._count_in(local)
             return True
-        self._stop(fx, local, "others took its place while it slept")
+        self._stop(fx, local, "other tasks took its capacity while it was asleep")
         return False
 
     def make_room(self, fx: Effects, memory: MemoryMeasured, *, urgent: bool) -> None:
@@ -81,13 +81,13 @@ class SleepingSites(NodePart):
         else:
             leaving = self._enough(staying, lacking)
         for id_ in leaving:
-            self._stop(fx, self._allocations[id_], "its memory was needed while it slept")
+            self._stop(fx, self._allocations[id_], "its memory was reclaimed while it was asleep")
 
     def leave_addresses(self, fx: Effects) -> None:
         """A container comes: stop those that have slept longest where it and others may find no address."""
         beyond = self._capacity.containers - int(FULL * self._config.containers_max)
         for id_ in list(self._asleep)[: max(0, beyond)]:
-            self._stop(fx, self._allocations[id_], "others needed its address while it slept")
+            self._stop(fx, self._allocations[id_], "its address was reclaimed while it was asleep")
 
     def allocation_ended(self, id_: AllocationId) -> None:
         self._asleep.pop(id_, None)

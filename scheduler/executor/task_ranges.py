@@ -90,7 +90,7 @@ class NodeRanges(NodePart):
             self._shorten(fx, check.id, held, check.keep)
         elif held is None and check.id not in self._closed:
             same_life = check.boot_epoch == self._boot_epoch
-            self._close(check.id, "it was taken back" if same_life else NODE_RESTARTED)
+            self._close(check.id, "the range was withdrawn" if same_life else NODE_RESTARTED)
         self._answer(fx, home, check.id)
 
     def on_ack(self, fx: Effects, home: str, ack: RangeAck) -> None:

@@ -21,8 +21,8 @@ from scheduler.overcommit.node import claim_of
 from scheduler.placement.fit import first_unmet, shortage
 from scheduler.placement.requirements import describe_missing, requirements
 
-NOT_RUNNING = "it does not run there (any more)"
-FROZEN_NOW = "it was frozen for a higher tier; try again when it goes on"
+NOT_RUNNING = "the task is not running on that node"
+FROZEN_NOW = "the task is frozen for a higher tier; try again after it resumes"
 
 
 @dataclass(slots=True)
@@ -108,7 +108,7 @@ class ContainerUpdates(NodePart):
         if local.frozen_for is not None:
             return FROZEN_NOW, 0, 0
         if update is not None:
-            return "another change of it is under way", 0, 0
+            return "another update of the task is in progress", 0, 0
         if measured is None:
             return "the node is starting", 0, 0
         if (constraint := first_unmet(requirements(spec), dict(measured.labels))) is not None:

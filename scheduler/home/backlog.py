@@ -49,16 +49,24 @@ class Backlog:
         """Raise Overloaded unless an owner may submit this many more jobs, with this many bytes in all."""
         jobs_max, bytes_max = self._config.jobs_max, self._config.jobs_bytes_max
         if len(self) + coming > jobs_max:
-            raise Overloaded(f"this node keeps {jobs_max} unfinished jobs (jobs_max); try another node")
+            raise Overloaded(
+                f"This node has reached its limit of {jobs_max} unfinished jobs (jobs_max). "
+                "Submit through another node."
+            )
         if self._bytes + size > bytes_max:
             room = bytes_max // MIB
-            raise Overloaded(f"this node keeps {room} MiB of unfinished jobs (jobs_bytes_max); try another node")
+            raise Overloaded(
+                f"This node has reached its limit of {room} MiB of unfinished jobs (jobs_bytes_max). "
+                "Submit through another node."
+            )
         if not may_have_more(self._counts[owner] + coming - 1, len(self), jobs_max):
             raise OwnerOverloaded(
-                f"{owner} has {self._counts[owner]} unfinished jobs at this node, as many as leave room for others"
+                f"User {owner} has {self._counts[owner]} unfinished jobs on this node, and the remaining capacity is "
+                "reserved for other users. Try again after some jobs have finished."
             )
         if not may_have_more(self._bytes_of[owner] + size, self._bytes, bytes_max):
             mine = self._bytes_of[owner] // MIB
             raise OwnerOverloaded(
-                f"{owner}'s unfinished jobs take {mine} MiB at this node, as much as leaves room for others"
+                f"The unfinished jobs of user {owner} take {mine} MiB on this node, and the remaining capacity is "
+                "reserved for other users. Try again after some jobs have finished."
             )

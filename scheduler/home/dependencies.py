@@ -98,15 +98,15 @@ def format_dependency(dependency: Dependency) -> str:
 def explain_dependency(dependency: Dependency, progress: JobProgress | None, absence: str = "") -> str:
     """Say what keeps a dependency from being met; `absence`: why that job's home can't be asked."""
     if progress is None:
-        return f"{format_dependency(dependency)}: {absence or 'nothing heard from the home of that job yet'}"
+        return f"{format_dependency(dependency)}: {absence or 'no status received yet from the home node of that job'}"
     if not progress.known:
         return f"{format_dependency(dependency)}: there is no such job any more"
     if progress.ended:
-        return f"{format_dependency(dependency)}: that job has {'succeeded' if progress.succeeded else 'not succeeded'}"
-    begun = "is running" if progress.begun_s is not None else "has not begun everything"
+        return f"{format_dependency(dependency)}: that job {'succeeded' if progress.succeeded else 'did not succeed'}"
+    begun = "is running" if progress.begun_s is not None else "has not started all its tasks"
     if absence:
-        begun = "was running" if progress.begun_s is not None else "had not begun everything"
-        return f"{format_dependency(dependency)}: {absence}; when it was last heard of, that job {begun}"
+        begun = "was running" if progress.begun_s is not None else "had not started all its tasks"
+        return f"{format_dependency(dependency)}: {absence}; at its last report, that job {begun}"
     return f"{format_dependency(dependency)}: that job {begun}"
 
 

@@ -33,7 +33,7 @@ from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.shared import Part, Shared
 
 RECHECK_S = 60.0
-MAY_RUN_ELSEWHERE = "its home's ledger was restored, maybe from another machine that still runs it"
+MAY_RUN_ELSEWHERE = "its home node's ledger was restored, possibly from another host that still runs the job"
 
 
 class Eligibility(Part):
@@ -58,7 +58,11 @@ class Eligibility(Part):
         for each in after:
             named = self._jobs.named(each.job)
             if self._view.home_of(each.job) == self._me and (named is None or named[0].record.owner != owner):
-                raise InvalidSpec("queueing.after.job", each.job, "a job of yours that is still remembered")
+                raise InvalidSpec(
+                    "queueing.after.job",
+                    each.job,
+                    "You have no job with this ID, or it is no longer in the job history.",
+                )
 
     def check_change(self, job: Job, spec: JobSpec) -> None:
         """The same for dependencies that a job gets; none may lead back to it, as far as this home's jobs show."""
@@ -68,7 +72,9 @@ class Eligibility(Part):
         while ahead:
             other, _ = self._jobs.named(ahead.pop()) or (None, None)
             if other is job:
-                raise InvalidSpec("queueing.after", job.id, "neither itself nor a job that waits for it")
+                raise InvalidSpec(
+                    "queueing.after", job.id, "A job cannot depend on itself, or on a job that depends on it."
+                )
             if other is not None and not other.finished and other.id not in seen:
                 seen.add(other.id)
                 ahead += (each.job for each in other.spec.queueing.after)
@@ -93,7 +99,7 @@ class Eligibility(Part):
             return absence
         home = self._view.home_of(dependency.job)
         lost = home is not None and timeline_of(self._view.timelines(home), dependency.job) is None
-        return f"its home, {home}, began anew without knowing it, and it may still run" if lost else ""
+        return f"its home node, {home}, lost the record of that job, which may still be running" if lost else ""
 
     def enter(self, fx: Effects, job: Job) -> None:
         for position, each in enumerate(job.spec.queueing.after):
@@ -179,20 +185,22 @@ class Eligibility(Part):
     def _pending_reasons(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
         queueing, held = job.spec.queueing, job.record.held
         if held == RESTORED:
-            text = f"{MAY_RUN_ELSEWHERE} (`fofoca release {job.id}` lets it start once that machine is off)"
+            text = f"{MAY_RUN_ELSEWHERE} (run `fofoca release {job.id}` once that host is off)"
             yield PendingReason("hold", text)
         elif held:
             holder = "an operator" if held == OPERATOR else "its owner"
-            yield PendingReason("hold", f"held by {holder} (`fofoca release {job.id}` lets it start)")
+            yield PendingReason("hold", f"held by {holder} (run `fofoca release {job.id}` to release it)")
         if job.record.owner in self._job_policy.suspended:
             yield PendingReason("hold", OWNER_SUSPENDED)
         if queueing.begin_unix_s > self._clock.unix_s(fx.now):
             self._wakes.append(self._clock.to_monotonic(queueing.begin_unix_s))
-            text = f"not to begin before {format_time(queueing.begin_unix_s)}"
-            yield PendingReason("begin", f"{text} (`fofoca update {job.id} --begin now` lets it start)")
+            text = f"scheduled to start at {format_time(queueing.begin_unix_s)}"
+            yield PendingReason("begin", f"{text} (run `fofoca update {job.id} --begin now` to start it sooner)")
         if job.spec.on_lost is OnLost.SINGLE and (from_s := self.alone_from_s(job)) > fx.now:
             self._wakes.append(from_s)
-            yield PendingReason("begin", "an attempt that its home's restored ledger does not know may still run")
+            yield PendingReason(
+                "begin", "its home node's ledger was restored, and an unrecorded attempt may still be running"
+            )
         for reason, look_s in self._job_policy.pending_reasons(job.spec, fx.now):
             self._wakes.append(look_s)
             yield reason
@@ -213,12 +221,12 @@ class Eligibility(Part):
             if state is outcome
         ]
         if outcome is DependencyState.NEVER:
-            text = f"a dependency can never be met: {' and '.join(texts)}"
+            text = f"a dependency can never be satisfied: {' and '.join(texts)}"
             if queueing.unmet is Unmet.CANCEL:
                 self._to_cancel[job.id] = text
             yield PendingReason("dependency", text)
         else:
-            yield PendingReason("dependency", f"waits for {(' or ' if queueing.after_any else ' and ').join(texts)}")
+            yield PendingReason("dependency", f"waiting for {(' or ' if queueing.after_any else ' and ').join(texts)}")
 
     def _evaluate(self, fx: Effects, job: Job, position: int, dependency: Dependency) -> DependencyState:
         """Judge, and remember for good what is met: the other job may be forgotten before this one starts."""
@@ -252,7 +260,7 @@ class Eligibility(Part):
             position = job.spec.queueing.after.index(dependency)
             self._met(fx, job, position, released=job.released_ranges)
             if job.spec.queueing.unmet is Unmet.CANCEL and job.never_released:
-                self._to_cancel[job.id] = f"{format_dependency(dependency)}: the corresponding task has not succeeded"
+                self._to_cancel[job.id] = f"{format_dependency(dependency)}: the corresponding task did not succeed"
 
     @staticmethod
     def _remember(fx: Effects, job: Job, **facts: object) -> None:

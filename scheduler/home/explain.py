@@ -147,18 +147,26 @@ def own_reasons(job: Job) -> tuple[PendingReason, ...]:
     if job.finished or job.placeable or not job.waiting:
         return ()
     if job.held_waiting == job.waiting:
-        return (PendingReason("hold", f"held task by task (`fofoca release {job.id}` lets them start)"),)
+        return (
+            PendingReason("hold", f"the tasks are held individually (run `fofoca release {job.id}` to release them)"),
+        )
     throttle = job.spec.array.throttle if job.spec.array else 0
     if throttle and job.slots >= throttle:
         return (
-            PendingReason("throttle", f"the array's throttle lets {throttle} task{'s' * (throttle > 1)} run at a time"),
+            PendingReason(
+                "throttle", f"the array is limited to {throttle} running task{'s' * (throttle > 1)} at a time"
+            ),
         )
     if job.ranges:
         nodes = ", ".join(sorted({each.node for each in job.ranges.values()}))
-        return (PendingReason("turn", f"each for its turn on {nodes}, where they follow each other"),)
+        return (PendingReason("turn", f"the tasks are assigned to {nodes}, where they run one after another"),)
     if job.waits_per_task:
-        return (PendingReason("dependency", f"each for the task of the same index of job {_corresponding(job)}"),)
-    return (PendingReason("pause", "a pause before the next attempt"),)
+        return (
+            PendingReason(
+                "dependency", f"each task is waiting for the task with the same index of job {_corresponding(job)}"
+            ),
+        )
+    return (PendingReason("pause", "backing off before the next attempt"),)
 
 
 def _diagnose(job: Job, diagnoses: Diagnoses, kept: Kept) -> Diagnosis:
@@ -191,22 +199,22 @@ def _placed(job: Job, index: int) -> PlacedTask:
 def _where(job: Job, view: ClusterView, absence: Callable[[str], str]) -> str:
     """Say where the tasks are of a job none of whose tasks waits, and whether they are really there."""
     if job.finished:
-        return f"the job has ended: {job.state.value}{_worst(job)}"
+        return f"the job has finished: {job.state.value}{_worst(job)}"
     live = list(islice(job.live, TASKS_SHOWN))
     where = sorted({job.tasks[index].node for index in live})
     if not where:
-        return "every task has ended"
+        return "all tasks have finished"
     away = [f"{node} {why}" for node in where if (why := absence(node))]
     asked = sorted({job.tasks[index].node for index in live if phase_of(job.tasks[index]) is Phase.ASKED})
-    silent = [f"{node} has not answered yet{_trouble(view, node)}" for node in asked if view.alive(node)]
-    return "; ".join([f"every task has its place, on {', '.join(where)}{_frozen(job)}", *away, *silent])
+    silent = [f"{node} has not responded yet{_trouble(view, node)}" for node in asked if view.alive(node)]
+    return "; ".join([f"all tasks are placed on {', '.join(where)}{_frozen(job)}", *away, *silent])
 
 
 def _home_trouble(view: ClusterView) -> list[str]:
     """Say of the job's own home that others can't be asked from there."""
     me = view.get(view.me)
     off = me is not None and me.report is not None and me.report.clock_off_s
-    return [f"its home, {view.me}, can't ask others{_trouble(view, view.me)}"] if off else []
+    return [f"its home node, {view.me}, cannot contact other nodes{_trouble(view, view.me)}"] if off else []
 
 
 def _trouble(view: ClusterView, name: str) -> str:
@@ -217,7 +225,7 @@ def _trouble(view: ClusterView, name: str) -> str:
 def _frozen(job: Job) -> str:
     """Say how many tasks are frozen for higher tiers, and for which job one of them is."""
     frozen = [each for each in job.conditions.values() if each.frozen_for is not None]
-    return f"; {len(frozen)} of them can't run now: {describe_condition(frozen[0])}" if frozen else ""
+    return f"; {len(frozen)} of them cannot run now: {describe_condition(frozen[0])}" if frozen else ""
 
 
 def _worst(job: Job) -> str:
@@ -233,9 +241,9 @@ def causes_of(job: Job, diagnosis: Diagnosis) -> list[str]:
     causes += [describe_excluded(count, text) for text, count in _excluded(job, diagnosis)]
     causes += map(str, diagnosis.disabled())
     if job.spec.gang is not None and diagnosis.fitting < job.spec.gang.nodes:
-        asks, able = f"it asks for {_nodes(job.spec.gang.nodes)} at once", diagnosis.able
-        now = f"room for its share is on {diagnosis.fitting} now"
-        causes.append(f"{asks}, {f'only {able} could take its share' if able < job.spec.gang.nodes else now}")
+        asks, able = f"the job needs {_nodes(job.spec.gang.nodes)} at once", diagnosis.able
+        now = f"but only {diagnosis.fitting} can fit its tasks now"
+        causes.append(f"{asks}, {f'but only {able} could run its tasks' if able < job.spec.gang.nodes else now}")
     if job.queue_status.quota:
         causes.append(describe_quota(job.queue_status.quota))
     if job.queue_status.making_room:
@@ -243,7 +251,7 @@ def causes_of(job: Job, diagnosis: Diagnosis) -> list[str]:
     if own := own_reasons(job):
         causes += [each.text for each in own]
     elif diagnosis.fitting >= (job.spec.gang.nodes if job.spec.gang is not None else 1):
-        causes.append(f"room on {_nodes(diagnosis.fitting)} now")
+        causes.append(f"capacity is free on {_nodes(diagnosis.fitting)} now")
     return causes
 
 
@@ -257,11 +265,11 @@ def describe_excluded(count: int, constraint: str) -> str:
 
 
 def describe_quota(quota: str) -> str:
-    return f"nothing is left of the limit of {quota.replace('/', ' ', 1)}"
+    return f"the quota of {quota.replace('/', ' ', 1)} is exhausted"
 
 
 def describe_making_room(count: int) -> str:
-    return f"room is being made for it on {_nodes(count)}, by preempting lower tiers"
+    return f"preempting lower-tier tasks on {_nodes(count)}"
 
 
 def _nodes(count: int) -> str:
@@ -270,7 +278,7 @@ def _nodes(count: int) -> str:
 
 def _position(position: int, waiting: int, leader: str) -> list[str]:
     if position >= 0:
-        return [f"place {position + 1} of {max(waiting, position + 1)} in the queue of leader {leader}"]
+        return [f"position {position + 1} of {max(waiting, position + 1)} in the queue of leader {leader}"]
     return [f"queue leader {leader}"]
 
 
@@ -279,8 +287,10 @@ def describe_condition(condition: Condition) -> str:
     if condition.frozen_for is not None:
         since = format_time(condition.frozen_for.since_unix_s)
         whom = f"for job {condition.frozen_for.job} by preemption"
-        now = f"frozen {whom if condition.frozen_for.job != OWN_NEED else 'as its node has too little'} since {since}"
-        return "; before, ".join(filter(None, (now, describe_freezes(condition.stood))))
+        now = (
+            f"frozen {whom if condition.frozen_for.job != OWN_NEED else 'because its node is overloaded'} since {since}"
+        )
+        return "; previously ".join(filter(None, (now, describe_freezes(condition.stood))))
     return condition.doing or describe_freezes(condition.stood)
 
 
@@ -288,4 +298,4 @@ def describe_freezes(stood: FreezeTotals | None) -> str:
     """Return in words how often and how long something was frozen; nothing where it never was."""
     if stood is None:
         return ""
-    return f"it stood still for higher tiers {stood.times} time{'s' * (stood.times != 1)}, {stood.sum_s:.0f} s in all"
+    return f"frozen by preemption {stood.times} time{'s' * (stood.times != 1)}, for {stood.sum_s:.0f} s in total"

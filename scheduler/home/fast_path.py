@@ -65,7 +65,7 @@ class FastPath(HomePart):
         why = self._why(job, required, places, images) if count == 1 and places else ""
         all_slots = sum(places.values())
         for node, slots in places.items():
-            reason = f"placed on {node} by its home{why}"
+            reason = f"placed on {node} by its home node{why}"
             self._ranges.fill(fx, job, node, min(slots, job.placeable), all_slots, reason, DEFAULT_OPTIONS)
             all_slots -= slots
 
@@ -73,7 +73,7 @@ class FastPath(HomePart):
         """Ask one node for a task, unless there are others to be asked first."""
         alone = not job.spec.placement.one_by_one and not self._quotas.demands(job)
         if alone and job.placeable and not job.queue_status.wanted and self.is_open(fx.now):
-            self._task_actions.ask(fx, job, node, f"placed on {node} by its home")
+            self._task_actions.ask(fx, job, node, f"placed on {node} by its home node")
 
     def _why(
         self, job: Job, required: tuple[Constraint, ...], places: Mapping[str, int], images: tuple[bytes, ...]
@@ -90,7 +90,7 @@ class FastPath(HomePart):
         for _ in range(count):
             places = self._view.place(job.spec.request, (*required, *topology_spread.constraints()), 1, job.id, images)
             for node in places:
-                self._task_actions.ask(fx, job, node, f"placed on {node} by its home")
+                self._task_actions.ask(fx, job, node, f"placed on {node} by its home node")
                 topology_spread.add(node)
             if not places:
                 return

@@ -66,14 +66,14 @@ class Gangs(HomePart):
         gang = _gang(job)
         nodes = self._choose(job, gang.nodes, ())
         if len(nodes) == gang.nodes:
-            self._begin(fx, job, nodes, "by its home", "", AskOptions())
+            self._begin(fx, job, nodes, "by its home node", "", AskOptions())
 
     def place_as_ordered(self, fx: Effects, job: Job, leader: str, order: PlaceGang) -> None:
         if len(set(order.nodes)) != _gang(job).nodes:
             fx.send(leader, OrderDeclined(order.epoch, order.go, 1))
             return
         options = AskOptions(order.epoch, order.go, order.rank)
-        self._begin(fx, job, list(order.nodes), f"by the leader, {leader}{order.why}", leader, options)
+        self._begin(fx, job, list(order.nodes), f"by queue leader {leader}{order.why}", leader, options)
 
     def _begin(self, fx: Effects, job: Job, nodes: list[str], whom: str, leader: str, options: AskOptions) -> None:
         gang = _gang(job)
@@ -136,7 +136,7 @@ class Gangs(HomePart):
             job.retry_now(index)
         state.nodes[position] = node
         for _ in range(size):
-            id_ = self._task_actions.ask(fx, job, node, f"placed on {node} by its home; {why}", state.options)
+            id_ = self._task_actions.ask(fx, job, node, f"placed on {node} by its home node; {why}", state.options)
             state.missing[id_.index] = None
 
     def _start(self, fx: Effects, job: Job, state: _GangPlacement) -> None:
@@ -154,7 +154,7 @@ class Gangs(HomePart):
         if state is not None and job is not None and not state.starting:
             self._timeouts[job.id] = min(self._timeouts.get(job.id, 0) + 1, GANG_RESERVE_FACTOR_MAX)
             silent = sorted({job.tasks[index].node for index in state.missing})
-            self._give_back(fx, job, f"no answer in time from {', '.join(silent[:3])}")
+            self._give_back(fx, job, f"timed out waiting for {', '.join(silent[:3])}")
 
     def _give_back(self, fx: Effects, job: Job, why: str) -> None:
         """Release all, and wait at the leader again."""
@@ -184,7 +184,7 @@ class Gangs(HomePart):
             self._all_back(fx, job, why, 0.0, {index: result})
         else:
             self._task_actions.advance(fx, job, index, Step.LOSE, reason=why, result=result)
-            self._end_others(fx, job, f"rank {index} is lost: {why}")
+            self._end_others(fx, job, f"rank {index} was lost: {why}")
 
     def forget(self, job: Job) -> None:
         if self._placements.pop(job.id, None) is not None:
@@ -210,7 +210,7 @@ class Gangs(HomePart):
         self.forget(job)
         for index in list(job.live):
             self._stop(job, index)
-            self._task_actions.advance(fx, job, index, Step.SUCCEED, reason=f"rank {ended} has ended")
+            self._task_actions.advance(fx, job, index, Step.SUCCEED, reason=f"rank {ended} has finished")
 
     def _end_others(self, fx: Effects, job: Job, why: str) -> None:
         self.forget(job)

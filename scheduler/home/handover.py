@@ -45,7 +45,7 @@ class Handovers(HomePart):
         if not elsewhere:
             return False
         node, id_, reach = record.node, AllocationId(job.id, index, record.attempt), job.reach.get(index)
-        why = f"{because}; attempt {record.attempt} runs on there until the next one does"
+        why = f"{because}; attempt {record.attempt} keeps running there until the next one is ready"
         # Marked as leaving, so that it does not count as a try.
         job.put(index, msgspec.structs.replace(record, leaving=why))
         self._old[job.id, index] = node, id_

@@ -117,7 +117,7 @@ class Home(Part):
         """Return a job of this home; raises UnknownJob."""
         job = self._jobs.get(job_id)
         if job is None:
-            raise UnknownJob(f"no job {job_id} at this node")
+            raise UnknownJob(f"Job {job_id} was not found on this node.")
         return job
 
     def restore(self, fx: Effects, rows: Rows, unix_s: float) -> None:
@@ -187,7 +187,7 @@ class Home(Part):
 
     def _make_whole(self, fx: Effects, job: Job) -> None:
         """Complete a gang that lost some rows: its tasks start together, and not again once one has ended."""
-        why = "what its ledger had of it was lost in part"
+        why = "part of the job's record was lost from the ledger"
         if job.waiting and job.ended_any:
             self._cancel(fx, job, why)
         elif job.waiting and job.live:
@@ -261,7 +261,7 @@ class Home(Part):
         for job_id in event.job_ids:
             job = self.job(job_id)
             self.intake.free_key(job)
-            self._cancel(fx, job, "it was not taken: it could not be written down")
+            self._cancel(fx, job, "the submission could not be written to the ledger")
 
     def _cancel(self, fx: Effects, job: Job, why: str, chosen: Ranges = (), by: str = "") -> None:
         """Only for the `chosen` places, if any are given."""
@@ -302,7 +302,7 @@ class Home(Part):
         if not event.operator and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):
             self._job_policy.check_time_limit(event.spec)
         revision = self.updates.on_update_job(fx, job, event)
-        tell_job(fx, job, NoticeKind.JOB_CHANGED, "its limits are changed", by=event.by, tasks=event.tasks)
+        tell_job(fx, job, NoticeKind.JOB_CHANGED, "limits updated", by=event.by, tasks=event.tasks)
         return revision
 
     def _replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> None:
@@ -319,7 +319,7 @@ class Home(Part):
         if job is None or not count:
             return
         slots, options = self._allowed(fx, job, leader, order, count), AskOptions(order.epoch, order.go, order.rank)
-        reason = f"placed on {order.node} by the leader, {leader}{order.why}"
+        reason = f"placed on {order.node} by queue leader {leader}{order.why}"
         self.ranges.fill(fx, job, order.node, slots, slots * self._view.living, reason, options)
         self.queue_client.order_done(job)
 
@@ -371,14 +371,14 @@ class Home(Part):
         self.attempts.on_lost(node)
         self.ranges.on_lost(fx, node)
         for id_ in self.attempts.on_node(node):
-            self._restarts.attempt_lost(fx, self._jobs[id_.job], id_.index, f"{node} is lost")
+            self._restarts.attempt_lost(fx, self._jobs[id_.job], id_.index, f"node {node} failed")
 
     def on_unanswered_timer(self, fx: Effects, node: str) -> None:
         """A node does not answer: others are asked, unless the job may not be started twice."""
         for id_ in self.attempts.unanswered(fx, node):
             job = self._jobs[id_.job]
             if job.current(id_, node) and job.spec.on_lost is not OnLost.FAIL:
-                self._restarts.node_unfit(fx, job, id_.index, "it did not answer")
+                self._restarts.node_unfit(fx, job, id_.index, "the node did not respond")
                 self.attempts.stop(node, id_)
 
     def on_unfit_nodes_timer(self, fx: Effects, job_id: int) -> None:
@@ -396,8 +396,8 @@ class Home(Part):
         due_s = self._timers.due_s(("node_grace", node))
         if due_s is None:
             return absence
-        then = "count as lost" if job.spec.on_lost is OnLost.FAIL else "start elsewhere"
-        return f"{absence}; tasks there {then}{f' in {max(0.0, due_s - now):.0f} s' if now < inf else ''}"
+        then = "will be marked as lost" if job.spec.on_lost is OnLost.FAIL else "will be rescheduled"
+        return f"{absence}; its tasks {then}{f' in {max(0.0, due_s - now):.0f} s' if now < inf else ''}"
 
     def on_lease_expired(self, fx: Effects, id_: AllocationId) -> None:
         """The last lease that a lost attempt may have had has passed."""

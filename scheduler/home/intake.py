@@ -44,7 +44,10 @@ class IdempotencyKeys:
         if job is None:
             return None
         if (job.spec.words, job.spec.name, job.spec.array) != (event.spec.words, event.spec.name, event.spec.array):
-            raise NotPossible(f"the key {event.key!r} was given to another submission, that of job {job.id}")
+            raise NotPossible(
+                f"The idempotency key {event.key!r} was already used for a different submission, job {job.id}. "
+                "Use a new key."
+            )
         return job.id
 
     def has(self, owner: str, key: str) -> bool:
@@ -158,7 +161,10 @@ class Intake(Part):
         size = _large_script(spec)
         if size and size + self._script_bytes > self._config.scripts_bytes_max:
             room = self._config.scripts_bytes_max >> 20
-            raise Overloaded(f"this node keeps {room} MiB of large scripts (scripts_bytes_max); try another node")
+            raise Overloaded(
+                f"This node has reached its limit of {room} MiB of large scripts (scripts_bytes_max). "
+                "Submit through another node."
+            )
 
     def _take(self, fx: Effects, event: SubmitJob, spec: JobSpec) -> int:
         fx.count(Count.SUBMISSION)

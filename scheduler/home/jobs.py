@@ -39,7 +39,10 @@ PARTS_MAX = 5_000
 def check_parts(chosen: Ranges) -> Ranges:
     """Return ranges that a job's record can keep; NotPossible where there are too many."""
     if len(chosen) > PARTS_MAX:
-        raise NotPossible(f"more than {PARTS_MAX:,} separate ranges of tasks; name neighbours together, as in 0-24")
+        raise NotPossible(
+            f"Cannot track more than {PARTS_MAX:,} separate ranges of tasks for one job. "
+            "Select consecutive tasks, such as 0-24."
+        )
     return chosen
 
 
@@ -270,7 +273,9 @@ class Job:
         if size(chosen) == len(self.indices):
             return ()
         if chosen and self.spec.gang is not None:
-            raise NotPossible(f"job {self.id} is a gang: its tasks start and end together")
+            raise NotPossible(
+                f"Cannot select individual tasks of job {self.id}: it is a gang, whose tasks start and stop together."
+            )
         return chosen
 
     def find(self, tasks: Ranges) -> Ranges:
@@ -278,7 +283,9 @@ class Job:
         chosen = places(self.indices, tasks)
         if tasks and not chosen:
             first, last = self.indices[0], self.indices[-1]
-            raise UnknownJob(f"job {self.id} has no such task; its tasks are {first}{f' to {last}' * (last > first)}")
+            raise UnknownJob(
+                f"Job {self.id} has no such task. Valid task indices: {first}{f' to {last}' * (last > first)}."
+            )
         return chosen
 
     def is_among(self, index: int, chosen: Ranges) -> bool:

@@ -17,9 +17,9 @@ from scheduler.settings.shared import Part, Shared
 EXPECTED_S = 7 * 86_400.0
 """How long after a restart a node is expected that has not been heard of."""
 ABSENCES = {
-    Membership.UNHEARD: "has not been heard of since this node's agent started",
-    Membership.DOWN: "has no agent just now",
-    Membership.FAILED: "is not in reach",
+    Membership.UNHEARD: "has not been seen since this node's agent started",
+    Membership.DOWN: "has no running agent",
+    Membership.FAILED: "is unreachable",
     Membership.LEFT: "has left the cluster",
 }
 
@@ -67,8 +67,8 @@ class KnownHomes(Part):
             return ""
         absence, home = ABSENCES.get(self._view.membership(name)), self._view.get(name)
         if absence is None and home is not None and home.report is not None and home.report.clock_off_s:
-            absence = f"can't be asked: {home.report.trouble}"
-        return f"its home, {name}, {absence}" if absence is not None else ""
+            absence = f"cannot be contacted: {home.report.trouble}"
+        return f"its home node, {name}, {absence}" if absence is not None else ""
 
     def on_up(self, fx: Effects, node: str, number: int) -> None:
         if self._homes.get(number) != KnownHome(node):

@@ -19,7 +19,7 @@ class Phase(enum.StrEnum):
     """Where a task is, finer than the states that users see."""
 
     WAITING = "waiting"
-    ASKED = "asked"
+    ASKED = "requested"
     ADMITTED = "admitted"
     RUNNING = "running"
     SUCCEEDED = "succeeded"
@@ -29,7 +29,7 @@ class Phase(enum.StrEnum):
 
 
 class Step(enum.StrEnum):
-    ASK = "ask"  # a new attempt is written, then asked for
+    ASK = "request"  # a new attempt is written, then asked for
     ADMIT = "admit"  # the node took the attempt
     REFUSE = "refuse"  # the node refused it
     START = "start"  # its container runs
@@ -90,7 +90,7 @@ def advance(
     """
     phase = TRANSITIONS[phase_of(record)].get(step)
     if phase is None:
-        raise IllegalTransition(f"a task that is {phase_of(record)} can't {step}")
+        raise IllegalTransition(f"The step '{step}' is not allowed for a task that is {phase_of(record)}.")
     over = phase not in LIVE
     return msgspec.structs.replace(
         record,
@@ -135,6 +135,6 @@ def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result
 def _node_after(record: TaskRecord, step: Step, phase: Phase, node: str) -> str:
     if step is Step.ASK:
         if not node:
-            raise IllegalTransition("an attempt is asked for at a node")
+            raise IllegalTransition("An attempt must be requested from a node.")
         return node
     return "" if phase is Phase.WAITING else record.node

@@ -75,7 +75,7 @@ class NodeAnswers(HomePart):
     def on_refused(self, fx: Effects, node: str, answer: Refused) -> None:
         """The node did not take these attempts: they wait again, at the leader."""
         job = self._jobs.get(answer.job)
-        amounts = f": needs {answer.need}, free {answer.free}" if answer.need or answer.free else ""
+        amounts = f": requested {answer.need}, free {answer.free}" if answer.need or answer.free else ""
         why = f"{node} refused: {answer.cause}{amounts}"
         self._fast_path.refused(fx.now)
         if job is not None and answer.cause.startswith(RESERVED_AS):
@@ -150,7 +150,7 @@ class NodeAnswers(HomePart):
             self._attempts.stopped(node, id_)
             job = self._jobs.get(id_.job)
             if job is not None and job.current(id_, node) and phase_of(job.tasks[id_.index]) is not Phase.ASKED:
-                self._restarts.attempt_lost(fx, job, id_.index, f"{node} no longer has it")
+                self._restarts.attempt_lost(fx, job, id_.index, f"node {node} no longer has the task")
 
     def on_allocation_status(self, fx: Effects, node: str, holding: AllocationStatus) -> None:
         """What a node has of ours: the outdated is stopped, the rest is brought up to date."""

@@ -48,7 +48,7 @@ def tell_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Step, re
         why = "" if why == new.state.value else why
         _tell_task(fx, job, index, NoticeKind.TASK_ENDED, phrase(f"{new.state.value}{where}", why), old.node, result)
     elif old.leaving:
-        _tell_task(fx, job, index, NoticeKind.TASK_MOVED, phrase(f"leaves {old.node}", new.reason), old.node)
+        _tell_task(fx, job, index, NoticeKind.TASK_MOVED, phrase(f"moving off {old.node}", new.reason), old.node)
     elif result is None:
         _tell_task(fx, job, index, NoticeKind.TASK_LOST, phrase("lost", new.reason), old.node)
     else:
@@ -65,12 +65,12 @@ def tell_condition(fx: Effects, job: Job, index: int, old: Condition, new: Condi
         elif new.health is HealthState.HEALTHY:
             _tell_task(fx, job, index, NoticeKind.TASK_HEALTHY, "healthy")
     if new.frozen and not old.frozen:
-        whom = f"for job {new.frozen_for.job}, of a higher tier" if new.frozen_for is not None else ""
+        whom = f"preempted for job {new.frozen_for.job}, which has a higher tier" if new.frozen_for is not None else ""
         if new.frozen_for is not None and new.frozen_for.job == OWN_NEED:
-            whom = "its node has too little of what it promised; it goes on when there is enough"
+            whom = "its node ran out of overcommitted resources; it resumes when enough are free"
         _tell_task(fx, job, index, NoticeKind.TASK_FROZEN, phrase("frozen", whom))
     elif old.frozen and not new.frozen:
-        _tell_task(fx, job, index, NoticeKind.TASK_THAWED, "goes on")
+        _tell_task(fx, job, index, NoticeKind.TASK_THAWED, "resumed")
 
 
 def _tell_task(

@@ -39,8 +39,8 @@ class Requeues(HomePart):
         """Stop what runs, and queue it again at the owner's request, even if the job is not rerun after losses."""
         indices = job.live_among(job.places(event.tasks))
         if not indices:
-            state = "ended" if job.finished else "nothing that runs" + " of these tasks" * bool(event.tasks)
-            raise NotPossible(f"job {job.id} has {state}")
+            state = "finished" if job.finished else "no running tasks" + " among those selected" * bool(event.tasks)
+            raise NotPossible(f"Cannot requeue job {job.id}: it has {state}.")
         tell_job(fx, job, NoticeKind.JOB_REQUEUED, "requeued", by=event.by, tasks=event.tasks)
         self._handovers.end_all(job)
         for index in indices:
@@ -69,7 +69,7 @@ class Requeues(HomePart):
             if job is None or not job.current(id_, node):
                 self._task_actions.stop_outdated(fx, node, id_)
             elif not self.replaced(fx, job.id) and not self._handovers.begin(
-                fx, job, id_.index, evict.within_s, why := f"{node} is drained"
+                fx, job, id_.index, evict.within_s, why := f"node {node} is draining"
             ):
                 self.requeue(fx, job, id_.index, why, again=job.spec.kind is JobKind.SERVICE)
 

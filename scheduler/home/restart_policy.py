@@ -28,34 +28,34 @@ STABLE_S = 60.0
 class Ended(enum.StrEnum):
     """What happened to an attempt, in the manual's words."""
 
-    LEFT = "it was stopped to run elsewhere or later"
-    UNFIT = "its node lacked something for now"
-    LOST = "it was lost with its node"
-    NEVER_RAN = "it could not be set up"
-    UNHEALTHY = "it was unhealthy"
-    SUCCEEDED = "it ended with exit code 0"
-    FAILED = "it ended otherwise"
+    LEFT = "stopped to be rescheduled"
+    UNFIT = "its node had a temporary fault"
+    LOST = "lost with its node"
+    NEVER_RAN = "setup failed"
+    UNHEALTHY = "failed its health checks"
+    SUCCEEDED = "exited with code 0"
+    FAILED = "exited with an error"
 
 
 class Next(enum.StrEnum):
     """What follows for the task, in the manual's words."""
 
-    ELSEWHERE = "as `--on-lost` says"
-    OTHER_NODE = "another node is asked, and no try is used up"
-    RETRY = "tried again, `--attempts` times in all"
-    AGAIN = "started again after a pause"
+    ELSEWHERE = "follows `--on-lost`"
+    OTHER_NODE = "retried on another node without counting as an attempt"
+    RETRY = "retried, up to `--attempts` in total"
+    AGAIN = "restarted after a backoff"
     SUCCEED = "succeeded"
     FAIL = "failed"
-    WITH_GANG = "all of the gang end"
+    WITH_GANG = "handled with the whole gang"
 
 
 class Work(enum.StrEnum):
     """What kind of job the task is of; a service's `--restart` says whether it goes on after such an end."""
 
     BATCH = "batch task"
-    GANG = "member of a gang"
-    SERVICE = "service that `--restart` keeps"
-    OVER = "service that it does not keep"
+    GANG = "gang member"
+    SERVICE = "service, if `--restart` applies"
+    OVER = "service, otherwise"
 
 
 _ROWS: dict[Ended, tuple[Next, Next, Next, Next]] = {

@@ -81,9 +81,9 @@ class Singletons(Part):
         rival = next((each for each in rivals if each), 0)
         silent = [home for home in homes if home not in answers]
         if rival:
-            yield PendingReason("dependency", f"waits for job {rival} of the same name (singleton)")
+            yield PendingReason("dependency", f"waiting for job {rival}, which has the same name (singleton)")
         elif silent:
-            yield PendingReason("dependency", f"asks {', '.join(silent)} for jobs of the same name (singleton)")
+            yield PendingReason("dependency", f"checking {', '.join(silent)} for jobs with the same name (singleton)")
         else:
             self._let_go[job.id] = None
             self._names.setdefault(name, {})[job.id] = None

@@ -156,7 +156,7 @@ class TaskActions(Part):
     def stop_outdated(self, fx: Effects, node: str, id_: AllocationId) -> None:
         """A node has an attempt that no longer counts."""
         if self._job_ids.gave_out(id_.job) and not self.may_run_on(node, id_):
-            fx.send(node, Stop(id_, "outdated at its home"))
+            fx.send(node, Stop(id_, "the attempt is outdated"))
 
     def retry_later(self, fx: Effects, job: Job, index: int, pause_s: float) -> None:
         """Let a task wait for its next attempt, now or after a pause."""

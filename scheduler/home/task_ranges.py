@@ -149,7 +149,7 @@ class HomeRanges(HomePart):
                     self._restarts.attempt_ended(fx, job, index, result)
         for index in progress.lasting:
             self._lasts(fx, job, bound, index)
-        self._give_up(fx, job, bound, progress.unknown, f"{node} can't tell whether it ran")
+        self._give_up(fx, job, bound, progress.unknown, f"node {node} cannot determine whether the task ran")
         self._give_back(fx, job, bound, progress.untouched)
         self._settle(fx, job, bound)
 
@@ -234,7 +234,7 @@ class HomeRanges(HomePart):
 
     def on_lost(self, fx: Effects, node: str) -> None:
         for bound in [each for each in self._bound.values() if each.node == node]:
-            self._lose(fx, bound, f"{node} is lost")
+            self._lose(fx, bound, f"node {node} failed")
 
     def on_check_timer(self, fx: Effects, id_: RangeId) -> None:
         """Ask its node again. One that owes an answer for too long gets no more of the job's ranges."""
@@ -243,7 +243,7 @@ class HomeRanges(HomePart):
             bound.heard_s = fx.now
         elif fx.now > bound.heard_s + self._attempts.answer_s:
             self._jobs[id_.job].pace.singly_on |= {bound.node}
-            self._lose(fx, bound, f"{bound.node} did not answer")
+            self._lose(fx, bound, f"node {bound.node} did not respond")
             return
         self._orders.send(bound.node, id_)
         self._timers.set(("range_check", id_), fx.now + CHECK_S)

@@ -46,7 +46,7 @@ class PackedRecords(Mapping[int, TaskRecord]):
         self._count = 0
 
     def __setitem__(self, index: int, record: TaskRecord) -> None:
-        assert not self._has_packed(index), "a task that has succeeded stays as it is"
+        assert not self._has_packed(index), "the record of a succeeded task must not change"
         if record.state is not State.SUCCEEDED or record.result is None:
             self.others[index] = record
             return

@@ -62,9 +62,9 @@ def describe_unfit(job: Job, now: float) -> list[str]:
     """Say which nodes could not run it, why, and when they are asked again."""
     excluded = [(name, each) for name, each in job.unfit.items() if each.excluded]
     said = [
-        f"{name} could not run it: {each.why}"
-        + (f" (asked again in {max(0.0, each.until_s - now):.0f} s)" if now < each.until_s else "")
+        f"{name} could not run the task: {each.why}"
+        + (f" (retrying in {max(0.0, each.until_s - now):.0f} s)" if now < each.until_s else "")
         for name, each in islice(excluded, TOLD_MAX)
     ]
     more = len(excluded) - len(said)
-    return [*said, f"{more} more nodes could not, either"] if more else said
+    return [*said, f"{more} more node{'s' * (more != 1)} could not run it either"] if more else said

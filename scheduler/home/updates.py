@@ -83,7 +83,9 @@ class JobUpdates(Part):
         self._check(job, event.spec)
         of_queue = event.spec != job.spec and _is_of_queue(job.spec, event.spec)
         if event.tasks and (of_queue or event.spec.queueing != job.spec.queueing):
-            raise NotPossible(f"the tasks of job {job.id} wait in the queue together; change the whole job")
+            raise NotPossible(
+                f"Cannot change queueing options for individual tasks of job {job.id}. Update the whole job."
+            )
         timed = event.timed or event.spec.time_limit_s != job.spec.time_limit_s
         waiting = {} if of_queue and not timed else self._concerned(job, event.tasks)
         if timed:
@@ -99,45 +101,61 @@ class JobUpdates(Part):
 
     def _check(self, job: Job, spec: JobSpec) -> None:
         if job.finished:
-            raise NotPossible(f"job {job.id} has ended")
+            raise NotPossible(f"Cannot update job {job.id}: it has finished.")
         if job.id in self._asked:
-            raise NotPossible(f"another change of job {job.id} is under way; try again in a moment")
+            raise NotPossible(f"Another update of job {job.id} is in progress. Try again in a moment.")
         if spec.queueing != job.spec.queueing and not job.waiting:
-            raise NotPossible(f"job {job.id} waits no more: when and where it may begin can't be changed")
+            raise NotPossible(f"Cannot change when or where job {job.id} starts: it is no longer waiting.")
         if job.tasks and _layout(spec) != _layout(job.spec):
-            raise NotPossible(f"job {job.id} was given nodes: its nodes, tasks and aftercorr stay; submit it again")
+            raise NotPossible(
+                f"Cannot change the node count, task count or aftercorr dependency of job {job.id}: it has already "
+                "been placed. Submit the job again."
+            )
 
     def _check_time_limit(self, job: Job, event: UpdateJob, running: Mapping[AllocationId, str]) -> None:
         if event.tasks and job.spec.gang is not None:
-            raise NotPossible(f"the tasks of job {job.id} end together; change the time limit of the whole job")
+            raise NotPossible(
+                f"Cannot change the time limit of individual tasks of job {job.id}: it is a gang. Update the whole job."
+            )
         if running and not event.timed and event.spec.queueing.partition != job.spec.queueing.partition:
-            raise NotPossible(f"that partition would give running tasks of job {job.id} a time limit; name one")
+            raise NotPossible(
+                f"The new partition would change the time limit of the running tasks of job {job.id}. "
+                "Set the limit explicitly with --time."
+            )
         if job.ranges and not event.tasks:
-            raise NotPossible(f"tasks of job {job.id} are being started; try again in a moment, or hold it meanwhile")
+            raise NotPossible(f"Tasks of job {job.id} are starting. Try again in a moment, or hold the job first.")
         for id_, name in running.items():
             limit_s, node = job.record.time_limit_of(id_.index, id_.attempt), self._view.get(name)
             if limit_s == event.spec.time_limit_s:
                 continue
             if not event.operator and is_longer(event.spec.time_limit_s, limit_s):
-                raise ForOperators(f"only operators may give a running job more time; job {job.id} has {limit_s:g} s")
+                raise ForOperators(
+                    "Only operators can extend the time limit of a running job. "
+                    f"The limit of job {job.id} is {limit_s:g} seconds."
+                )
             if node is None or TIME not in node.labels.get(LIMITS, "").split(","):
-                raise NotPossible(f"job {job.id} runs on {name}, whose release can't change the time limit of a task")
+                raise NotPossible(
+                    f"Cannot change the time limit of job {job.id}: it runs on node {name}, whose release does not "
+                    "support that."
+                )
 
     def _concerned(self, job: Job, tasks: Ranges) -> dict[AllocationId, str]:
         indices = [index for index in job.live if not tasks or has(tasks, index)]
         if tasks and not indices:
-            raise NotPossible(f"no such task of job {job.id} runs")
+            raise NotPossible(f"None of the selected tasks of job {job.id} is running.")
         if len(indices) > TASKS_MAX:
-            raise NotPossible(f"{len(indices)} tasks of job {job.id} run; {TASKS_MAX} can be changed at once")
+            raise NotPossible(
+                f"Job {job.id} has {len(indices)} running tasks, but at most {TASKS_MAX} can be updated at once."
+            )
         for each in indices:
             if phase_of(job.tasks[each]) is not Phase.RUNNING:
-                raise NotPossible(f"task {each} of job {job.id} is being started; try again in a moment")
+                raise NotPossible(f"Task {each} of job {job.id} is starting. Try again in a moment.")
         return {AllocationId(job.id, each, job.tasks[each].attempt): job.tasks[each].node for each in indices}
 
     def status(self, job_id: int) -> UpdateStatus:
         """Return how the job's last change goes or went; raises NotPossible where there was none."""
         if job_id not in self._outcomes:
-            raise NotPossible(f"no change of job {job_id} is known")
+            raise NotPossible(f"No update of job {job_id} was found.")
         return self._outcomes[job_id]
 
     def on_tasks_updated(self, fx: Effects, node: str, answer: TasksUpdated) -> None:
@@ -170,7 +188,7 @@ class JobUpdates(Part):
                 del asked.waiting[id_]
                 asked.taken[id_] = node  # it may have, so it is asked to go back
                 may = " may keep the new limits" if asked.going_back else ""
-                asked.refusals.append(f"task {id_.index} on {node}{may}: no answer")
+                asked.refusals.append(f"task {id_.index} on {node}{may}: no response")
         self._send_pending(fx, job_id, asked)
         self._settle(fx, job_id, asked)
 

@@ -20,7 +20,7 @@ def held(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, Any]:
     """Return the fields after a hold of these places (() for the whole job); NotPossible."""
     record = job.record
     if job.finished:
-        raise NotPossible(f"job {job.id} has ended")
+        raise NotPossible(f"Cannot hold job {job.id}: it has finished.")
     if not chosen:
         return {"held": OPERATOR if operator or record.held == OPERATOR else OWNER}
     name = "operator_holds" if operator else "owner_holds"
@@ -34,7 +34,7 @@ def released(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, Any]:
     part = chosen or everything
     by_operator = record.held == OPERATOR or common(record.operator_holds, part)
     if by_operator and not operator:
-        raise NotPossible(f"job {job.id} is held by an operator; only an operator can release it")
+        raise NotPossible(f"Job {job.id} is held by an operator, so only an operator can release it.")
     rest = without(everything, part) if record.held else ()
     owner, others = without(record.owner_holds, part), without(record.operator_holds, part)
     return {

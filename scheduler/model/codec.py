@@ -44,11 +44,11 @@ def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX) -> Iterator
 def decode(message: bytes, size_max: int = MESSAGE_BYTES_MAX) -> tuple[Item, ...]:
     """Return a message's items; raises BadMessage for anything else."""
     if len(message) > size_max:
-        raise BadMessage(f"a message of {len(message)} bytes; at most {size_max} are read")
+        raise BadMessage(f"The message has {len(message)} bytes, but the limit is {size_max}.")
     try:
         items: tuple[Item, ...] = _decoder.decode(message)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
-        raise BadMessage(f"not a message of this protocol: {error}") from error
+        raise BadMessage(f"Cannot decode the scheduler message: {error}.") from error
     return items
 
 

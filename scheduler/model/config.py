@@ -133,10 +133,10 @@ class SchedulerConfig:
 
     def __post_init__(self) -> None:
         if self.queue_policy not in ("fcfs", "easy", "conservative"):
-            raise InvalidSpec("queue_policy", self.queue_policy, "use fcfs, easy or conservative")
+            raise InvalidSpec("queue_policy", self.queue_policy, "Use fcfs, easy or conservative.")
         _at_least("go_timeout_s", self.go_timeout_s, "reserve_s", self.reserve_s)
         if self.policy not in PLACEMENT_POLICIES:
-            raise InvalidSpec("policy", self.policy, f"use one of {', '.join(PLACEMENT_POLICIES)}")
+            raise InvalidSpec("policy", self.policy, f"Use one of: {', '.join(PLACEMENT_POLICIES)}.")
         _at_least("retry_max_s", self.retry_max_s, "retry_s", self.retry_s)
         _at_least("left_grace_s", self.left_grace_s, "lost_grace_s", self.lost_grace_s)
         _at_least("restart_max_s", self.restart_max_s, "restart_s", self.restart_s)
@@ -144,7 +144,7 @@ class SchedulerConfig:
 
 def _at_least(name: str, value: float, other: str, bound: float) -> None:
     if value < bound:
-        raise InvalidSpec(name, value, f"must be at least {other}, which is {bound}")
+        raise InvalidSpec(name, value, f"The value must be at least {other}, which is {bound}.")
 
 
 GANG_RESERVE_FACTOR_MAX = 8

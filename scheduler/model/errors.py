@@ -14,7 +14,7 @@ class InvalidSpec(SchedulerError):
     """The caller's fault: names the field, the value and what would be right."""
 
     def __init__(self, field: str, value: object, expected: str) -> None:
-        super().__init__(f"{field}: {value!r} is not valid; {expected}")
+        super().__init__(f"{field}: {value!r} is not valid. {expected}")
         self.field = field
         self.value = value
         self.expected = expected

@@ -88,11 +88,11 @@ def encode_gossip(value: Leads | Load | Report | FurtherLabels) -> bytes:
 def decode_gossip(value: bytes, kind: type[G]) -> G:
     """Decode what a node has published; raises BadMessage."""
     if kind is Report and len(value) > REPORT_BYTES_MAX:
-        raise BadMessage(f"a report of {len(value)} bytes; at most {REPORT_BYTES_MAX} are read")
+        raise BadMessage(f"The report has {len(value)} bytes, but the limit is {REPORT_BYTES_MAX}.")
     try:
         return cast("G", _decoders[kind].decode(value))
     except msgspec.MsgspecError as error:
-        raise BadMessage(f"no {kind.__name__}: {error}") from error
+        raise BadMessage(f"Cannot decode the gossiped {kind.__name__}: {error}.") from error
 
 
 def with_labels(report: Report, further: FurtherLabels | None) -> Report:

@@ -45,4 +45,4 @@ def choose_number(
     for number in (*sorted(set(range(1, highest + 1)).difference(former)), *former):
         if number not in taken and number <= highest:
             return number
-    raise NumbersExhausted(f"all {highest} node numbers are taken")
+    raise NumbersExhausted(f"All {highest} node numbers are in use.")

@@ -110,4 +110,4 @@ class NumbersIn(Sequence[int]):
             place = self._ends[part] - (self._ranges[part][1] - number) - 1
             if start <= place < (len(self) if stop is None else stop):
                 return place
-        raise ValueError(f"{number} is not in {self._ranges}")
+        raise ValueError(f"{number} is not in {self._ranges}.")

@@ -199,22 +199,61 @@ def is_service_name(name: str) -> bool:
 def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None:
     """Raise InvalidSpec for the first thing that no service can have; the spec itself is checked like any job's."""
     good = is_service_name(name)
-    require(good, "name", name, "small letters, digits and -, a letter first, 63 at most, and no task's name")
-    require(0 <= replicas <= REPLICAS_MAX, "replicas", replicas, f"from 0 to {REPLICAS_MAX}")
-    require(1 <= at_once <= REPLICAS_MAX, "at_once", at_once, f"from 1 to {REPLICAS_MAX}")
-    require(spec.kind is JobKind.SERVICE, "kind", spec.kind.value, "service, or nothing")
-    require(spec.array is None, "array", "given", "replicas instead of an array")
-    require(spec.gang is None, "gang", "given", "replicas: a service's instances start one by one")
+    require(
+        good,
+        "name",
+        name,
+        "Use 1 to 63 lowercase letters, digits or hyphens. Start with a letter and do not end with a hyphen. "
+        "Task names such as job1, task-1 and rank-1 are reserved.",
+    )
+    require(0 <= replicas <= REPLICAS_MAX, "replicas", replicas, f"Use a number from 0 to {REPLICAS_MAX}.")
+    require(1 <= at_once <= REPLICAS_MAX, "at_once", at_once, f"Use a number from 1 to {REPLICAS_MAX}.")
+    require(spec.kind is JobKind.SERVICE, "kind", spec.kind.value, "Use 'service', or omit the kind.")
+    require(spec.array is None, "array", "given", "A service cannot be an array. Set the number of replicas instead.")
+    require(
+        spec.gang is None,
+        "gang",
+        "given",
+        "A service cannot be a gang, because its instances start independently. Set the number of replicas instead.",
+    )
     plain = spec.script is None or not (spec.script.text or spec.script.has_files)
-    require(plain, "script", "given", "a command, or an image that has one")
-    require(spec.time_limit_s is None, "time_limit_s", spec.time_limit_s, "nothing: services run on")
-    require(spec.on_lost is OnLost.REQUEUE, "on_lost", spec.on_lost.value, "requeue, or nothing")
-    require(spec.life.restart is Restart.ALWAYS, "life.restart", spec.life.restart.value, "always, or nothing")
+    require(
+        plain,
+        "script",
+        "given",
+        "A service cannot have a batch script or input and output files. "
+        "Use a command, or an image with a default command.",
+    )
+    require(spec.time_limit_s is None, "time_limit_s", spec.time_limit_s, "A service cannot have a time limit.")
+    require(
+        spec.on_lost is OnLost.REQUEUE,
+        "on_lost",
+        spec.on_lost.value,
+        "A service is always requeued. Use 'requeue', or omit the option.",
+    )
+    require(
+        spec.life.restart is Restart.ALWAYS,
+        "life.restart",
+        spec.life.restart.value,
+        "A service is always restarted. Use 'always', or omit the option.",
+    )
     for field in ("labels", "apart", "prefer_apart"):
         most, count = RULES_MAX - OWN_RULES, len(getattr(spec.placement, field))
-        require(count <= most, f"placement.{field}", count, f"{most} at most: services have some of their own")
+        require(
+            count <= most,
+            f"placement.{field}",
+            count,
+            f"A service can have at most {most} entries, because Fofoca adds some of its own.",
+        )
     publish = spec.networking.publish
-    require(not publish or spec.network != HOST_NETWORK, "network", spec.network, "a network of its own with --publish")
+    require(
+        not publish or spec.network != HOST_NETWORK,
+        "network",
+        spec.network,
+        "A service on the host network cannot use --publish. Use the bridge network.",
+    )
     ports = [(each.protocol, each.host_port) for each in publish]
     good = len(set(ports)) == len(ports) <= PORTS_MAX
-    require(good, "networking.publish", len(ports), f"{PORTS_MAX} ports at most, each of the nodes' once")
+    require(
+        good, "networking.publish", len(ports), f"Publish at most {PORTS_MAX} ports, and use each host port only once."
+    )

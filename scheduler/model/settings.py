@@ -130,16 +130,17 @@ class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     forget_unix_s: float = 0.0
 
 
-LIMIT = (0, 1 << 60, "0 (no limit) or more")
-SECONDS = (0, 1e9, "seconds, 0 or more")
-TIME_LIMIT = (1e-9, 1e9, "a positive number of seconds")
+LIMIT = (0, 1 << 60, "Use a positive number, or 0 for no limit.")
+SECONDS = (0, 1e9, "Use 0 or more seconds.")
+TIME_LIMIT = (1e-9, 1e9, "Use a positive number of seconds.")
 BOUNDS: dict[str, tuple[float, float, str]] = {
-    "priority": (-1_000_000, 1_000_000, "from -1000000 to 1000000"), "tier": (0, TIER_MAX, f"from 0 to {TIER_MAX}"),
+    "priority": (-1_000_000, 1_000_000, "Use a number from -1000000 to 1000000."), "tier": (0, TIER_MAX,
+    f"Use a number from 0 to {TIER_MAX}."),
     "time_limit_max_s": TIME_LIMIT, "time_limit_default_s": TIME_LIMIT,
-    "shares": (1, 1_000_000, "from 1 to 1000000"), "count": (0, 1 << 40, "0 or more"),
+    "shares": (1, 1_000_000, "Use a number from 1 to 1000000."), "count": (0, 1 << 40, "The value must be at least 0."),
     "tasks_max": LIMIT, "cpu_milli_max": LIMIT, "memory_bytes_max": LIMIT, "jobs_max": LIMIT,
-    "priority_s": SECONDS, "share_s": SECONDS, "half_life_s": (60, 1e9, "seconds, 60 or more"),
-    "run_min_s": SECONDS, "patience_s": SECONDS, "times_max": (0, 1_000_000, "from 0 to 1000000"),
+    "priority_s": SECONDS, "share_s": SECONDS, "half_life_s": (60, 1e9, "Use at least 60 seconds."),
+    "run_min_s": SECONDS, "patience_s": SECONDS, "times_max": (0, 1_000_000, "Use a number from 0 to 1000000."),
 }  # fmt: skip
 """By field, of whichever kinds have it."""
 
@@ -147,36 +148,48 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
 def check_setting(name: str, value: AnySetting | None) -> None:
     """Raise InvalidSpec for the first thing that makes no sense."""
     kind, _, own = name.partition("/")
-    require(kind in KINDS, "kind", kind, f"one of {', '.join(KINDS)}")
+    require(kind in KINDS, "kind", kind, f"Use one of: {', '.join(KINDS)}.")
     require(_NAME.fullmatch(own), "name", own, "1 to 63 letters, digits, '.', '_' or '-', not starting with '.' or '-'")
-    require(own != EVERYONE or kind == "user", "name", own, "* stands for everybody else among users alone")
+    require(
+        own != EVERYONE or kind == "user",
+        "name",
+        own,
+        "Only a user setting can have the name *, which stands for all other users.",
+    )
     if value is None:
         return
-    require(isinstance(value, KINDS[kind]), "kind", kind, f"a {kind}'s fields")
+    require(isinstance(value, KINDS[kind]), "kind", kind, f"The value must have the fields of the kind {kind!r}.")
     for field, (low, high, expected) in BOUNDS.items():
         amount = getattr(value, field, None)
         require(amount is None or low <= amount <= high, field, amount, expected)
     _check_names(getattr(value, "users", ()), getattr(value, "accounts", ()))
     match value:
         case Partition():
-            require(len(value.constraints) <= 8, "constraints", len(value.constraints), "at most 8")
+            require(
+                len(value.constraints) <= 8,
+                "constraints",
+                len(value.constraints),
+                "A partition can have at most 8 constraints.",
+            )
             least, most = value.time_limit_default_s or 0, value.time_limit_max_s
-            expected = f"at most time_limit_max_s, {most}"
+            expected = f"The value must not exceed time_limit_max_s, which is {most}."
             require(most is None or least <= most, "time_limit_default_s", least, expected)
         case Reservation():
-            require(1 <= len(value.nodes) <= NAMES_MAX, "nodes", len(value.nodes), f"1 to {NAMES_MAX} nodes")
-            require(value.users or value.accounts, "users", value.users, "a user or an account for whom it is")
+            require(1 <= len(value.nodes) <= NAMES_MAX, "nodes", len(value.nodes), f"List 1 to {NAMES_MAX} nodes.")
+            require(
+                value.users or value.accounts, "users", value.users, "A reservation needs at least one user or account."
+            )
             ordered = 0 < value.start_unix_s < value.end_unix_s <= 1e11
-            require(ordered, "end_unix_s", value.end_unix_s, "an end after its start")
+            require(ordered, "end_unix_s", value.end_unix_s, "The end time must be after the start time.")
         case Ranking() | Preemption():
-            require(own == "default", "name", own, f"{kind}/default, there is one alone")
+            require(own == "default", "name", own, f"There is only one {kind} setting. Use {kind}/default.")
 
 
 def _check_names(users: tuple[str, ...], accounts: tuple[str, ...]) -> None:
     for field, names in (("users", users), ("accounts", accounts)):
-        require(len(names) <= NAMES_MAX, field, len(names), f"at most {NAMES_MAX}")
+        require(len(names) <= NAMES_MAX, field, len(names), f"List at most {NAMES_MAX} names.")
         wrong = next((each for each in names if not _NAME.fullmatch(each)), None)
-        require(wrong is None, field, wrong, "names")
+        require(wrong is None, field, wrong, "Use names of 1 to 63 letters, digits, '.', '_' or '-'.")
 
 
 def limits_as_resources(value: Account | User | Licence) -> Resources:

@@ -84,7 +84,7 @@ def next_phase(phase: SitePhase, step: SiteStep) -> SitePhase:
     """Return the phase after a step; raises IllegalTransition where the table has none."""
     after = TRANSITIONS.get((phase, step))
     if after is None:
-        raise IllegalTransition(f"a site that is {phase.value} can't {step.value}")
+        raise IllegalTransition(f"The step {step.value!r} is not allowed for a site that is {phase.value}.")
     return after
 
 

@@ -144,8 +144,8 @@ def first_sequence(unix_s: float, number: int, last: int = 0, chance: float = 0.
     pace, first = _pace_of(number), sequence_at(unix_s, number)
     if not 0 < first < pace.highest:
         raise ClockUnset(
-            f"this host's clock is years {'behind' if first <= 0 else 'ahead'}; set it first: this home's ledger may"
-            " not know all job ids that were given out, so new ones are made from the time"
+            f"This host's clock is years {'behind' if first <= 0 else 'ahead'}. The ledger may be missing job IDs that "
+            "were already issued, so new IDs must be derived from the time. Set the clock first."
         )
     return first if first > last else last + 1 + int(chance * pace.per_s * 86_400)
 
@@ -180,13 +180,17 @@ class StartEvidence:
         if self.known:
             return self.known
         if self.renumbered:
-            return "this node has another number than before"
+            return "this node's number has changed"
         if self.behind:
-            return "the ledger is older than the file beside it"
+            return "the ledger is older than the file next to it"
         if not self.empty:
             return self.copied
         if self.never_started:
             return ""
         if self.left_behind:
             return f"the ledger is empty, but {self.left_behind}"
-        return "the ledger is empty, and no other node could be asked for an earlier one" if self.nobody_asked else ""
+        return (
+            "the ledger is empty, and no other node could be queried about an earlier ledger"
+            if self.nobody_asked
+            else ""
+        )

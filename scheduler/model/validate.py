@@ -50,7 +50,7 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
     """
     _require(_NAME.fullmatch(spec.name), "name", spec.name, NAME_EXPECTED)
     _check_command(spec)
-    _require(not any("\0" in each for each in spec.argv), "argv", spec.argv, "no NUL bytes")
+    _require(not any("\0" in each for each in spec.argv), "argv", spec.argv, "The command must not contain NUL bytes.")
     other = known is None or replace(known, name=spec.name, argv=spec.argv, env=spec.env) != spec
     if other:
         _check_resources(spec.request, spec.limit)
@@ -63,34 +63,59 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
         _check_parts(spec)
     plain = spec if spec.script is None else replace(spec, script=replace(spec.script, text=""))
     size = len(msgspec.msgpack.encode(plain))
-    _require(size <= SPEC_BYTES_MAX, "spec", f"{size} bytes", f"at most {SPEC_BYTES_MAX} bytes in all")
+    _require(
+        size <= SPEC_BYTES_MAX, "spec", f"{size} bytes", f"The whole job spec must not exceed {SPEC_BYTES_MAX} bytes."
+    )
     return size + (len(spec.script.text) if spec.script is not None else 0)
 
 
 def _check_command(spec: JobSpec) -> None:
     written = spec.script is not None and bool(spec.script.text)
     named = spec.argv[0] if spec.argv else written or (spec.image if spec.image != user.HOST_IMAGE else "")
-    _require(named, "argv", spec.argv, "name a command to run, or an image that has one")
-    _require(not (written and spec.argv), "argv", spec.argv, "none beside a script; its arguments are script.arguments")
+    _require(named, "argv", spec.argv, "Give a command to run, or an image that has a default command.")
+    _require(
+        not (written and spec.argv),
+        "argv",
+        spec.argv,
+        "A job with a script cannot also have a command. Pass arguments in script.arguments.",
+    )
     alone = bool(spec.image) and not (spec.argv or written)
-    _require(alone or not spec.arguments, "arguments", spec.arguments, "an image, and no command: they go to its own")
-    _require(not any("\0" in each for each in spec.arguments), "arguments", spec.arguments, "no NUL bytes")
+    _require(
+        alone or not spec.arguments,
+        "arguments",
+        spec.arguments,
+        "These arguments go to the image's entrypoint, so they require an image and no command.",
+    )
+    _require(
+        not any("\0" in each for each in spec.arguments),
+        "arguments",
+        spec.arguments,
+        "The arguments must not contain NUL bytes.",
+    )
     if spec.script is not None:
         script.check(spec.script)
         own = spec.user is not None or not spec.script.has_files
-        expected = "nothing: files are written for users of the nodes, who submit there without a token"
+        expected = (
+            "The options --input, --output and --error require a local account on a node. "
+            "Submit on a node as a regular user, without a token."
+        )
         _require(own, "script.stdout", spec.script.stdout or spec.script.stdin or spec.script.stderr, expected)
     if spec.user is not None:
         user.check(spec.user)
-    expected = "another image: this one is for the nodes' own users, who submit there without a token, and not as root"
+    expected = (
+        "Jobs submitted as root or with a token cannot run on the host's file system. "
+        "Add `--image IMAGE`, or submit on a node as a regular user without a token."
+    )
     _require(spec.image != user.HOST_IMAGE or spec.user is not None, "image", spec.image, expected)
-    expected = "another network: the nodes' own is for jobs of their own users"
+    expected = (
+        "Only jobs of users with a local account on the nodes can use the host network. Use another network mode."
+    )
     _require(spec.network != networking.HOST_NETWORK or spec.user is not None, "network", spec.network, expected)
 
 
 def _check_reuse(spec: JobSpec) -> None:
-    expected = "an array with the network `none`: only its tasks can follow each other in one container"
-    value = f"of {'no array' if spec.array is None else f'an array with the network {spec.network}'}"
+    expected = "Only an array with `--network none` can reuse containers."
+    value = "without an array" if spec.array is None else f"with the network {spec.network}"
     _require(spec.array is not None and spec.network == "none", "reuse", value, expected)
 
 
@@ -103,16 +128,21 @@ def _check_parts(spec: JobSpec) -> None:
     if spec.networking != plain.networking:
         networking.check(spec.networking)
         own = not spec.networking.sysctls or spec.network in (networking.BRIDGE, "none")
-        _require(own, "networking.sysctls", f"with the network {spec.network}", "a network of its own: bridge or none")
+        _require(
+            own,
+            "networking.sysctls",
+            f"with the network {spec.network}",
+            "Sysctls require a private network namespace. Use the network mode bridge or none.",
+        )
     if spec.files != plain.files:
         files.check(spec.files)
         shown = [each.target for each in spec.files.configs]
-        expected = "none: a node's own files, `image` host, stay as they are"
+        expected = "Config files cannot be added to the host's file system. Use an image other than 'host'."
         _require(not shown or spec.image != user.HOST_IMAGE, "files.configs", shown, expected)
     if spec.security != plain.security:
         security.check(spec.security)
         of_image = not spec.security.groups or (spec.user is None and not spec.reuse)
-        expected = "none with `reuse`, nor for a user of the hosts, who is in the groups that he has there"
+        expected = "Groups cannot be added with `reuse`, or for a host user, whose groups come from the host."
         _require(of_image, "security.groups", list(spec.security.groups), expected)
     if spec.life != plain.life:
         life.check(spec.life)
@@ -127,102 +157,162 @@ def _check_parts(spec: JobSpec) -> None:
         _check_reuse(spec)
     _check_exclusive_cores(spec)
     shared = spec.network != networking.SHARED or spec.gang is not None
-    _require(shared, "network", spec.network, "bridge or none: only a gang's tasks on one node can share a network")
+    _require(shared, "network", spec.network, "Only the tasks of a gang can share a network. Use bridge or none.")
     if spec.gang is not None:
         gang.check(spec.gang)
-        _require(spec.array is None, "gang", "with array", "a job is an array or a gang, not both")
-        _require(spec.on_lost is not OnLost.SINGLE, "gang", "with on_lost single", "a gang is requeued whole, or fails")
+        _require(spec.array is None, "gang", "with array", "A job cannot be both an array and a gang.")
+        _require(
+            spec.on_lost is not OnLost.SINGLE,
+            "gang",
+            "with on_lost single",
+            "A gang is requeued or fails as a whole. Use requeue or fail.",
+        )
         _require(
             not spec.placement.hard and not spec.placement.prefer_spread,
             "placement",
-            "of a gang",
-            "labels, prefer_near and prefer_apart: a gang's nodes are different ones anyway",
+            "with a gang",
+            "A gang already runs on distinct nodes, and supports only labels, prefer_near and prefer_apart.",
         )
         one_by_one = spec.queueing.corresponding is not None
-        _require(not one_by_one, "gang", "with aftercorr", "a gang starts whole, not task by task")
         _require(
-            spec.kind is JobKind.BATCH, "gang", f"kind {spec.kind.value}", "a gang is of kind batch: it has an end"
+            not one_by_one,
+            "gang",
+            "with aftercorr",
+            "A gang starts as a whole, so it cannot have a per-task dependency.",
         )
+        _require(spec.kind is JobKind.BATCH, "gang", f"kind {spec.kind.value}", "A gang must be a batch job.")
 
 
 def _check_resources(request: Resources, limit: Resources) -> None:
-    _require(1 <= request.cpu_milli <= AMOUNT_MAX, "cpu", request.cpu_milli, "ask for at least 1m (a thousandth)")
     _require(
-        MEMORY_BYTES_MIN <= request.memory_bytes <= AMOUNT_MAX, "memory", request.memory_bytes, "ask for at least 1M"
+        1 <= request.cpu_milli <= AMOUNT_MAX, "cpu", request.cpu_milli, "Request at least 1m (a thousandth of a core)."
     )
-    _require(len(request.extra) <= 8, "extra", len(request.extra), "at most 8 extra resources")
-    _require(request.extra == tuple(sorted(dict(request.extra).items())), "extra", request.extra, "sorted, each once")
+    _require(
+        MEMORY_BYTES_MIN <= request.memory_bytes <= AMOUNT_MAX, "memory", request.memory_bytes, "Request at least 1M."
+    )
+    _require(len(request.extra) <= 8, "extra", len(request.extra), "A job can request at most 8 extra resources.")
+    _require(
+        request.extra == tuple(sorted(dict(request.extra).items())),
+        "extra",
+        request.extra,
+        "List the resources in sorted order, each only once.",
+    )
     for name, count in request.extra:
-        _require(_LABEL.fullmatch(name) and name not in ("cpu", "memory"), "extra", name, "a resource's name")
-        _require(0 < count <= AMOUNT_MAX, f"extra {name}", count, "a count from 1")
+        _require(
+            _LABEL.fullmatch(name) and name not in ("cpu", "memory"),
+            "extra",
+            name,
+            "Use the name of a custom resource, such as gpu.",
+        )
+        _require(0 < count <= AMOUNT_MAX, f"extra {name}", count, "The count must be at least 1.")
     for dimension, amount in limit.items():
         low = request.get(dimension)
-        _require(amount == 0 or low <= amount <= AMOUNT_MAX, f"limit of {dimension}", amount, f"0, or at least {low}")
+        _require(
+            amount == 0 or low <= amount <= AMOUNT_MAX,
+            f"limit of {dimension}",
+            amount,
+            f"The limit must be 0 or at least the request, which is {low}.",
+        )
 
 
 def _check_quota(spec: JobSpec) -> None:
     period_us, asked = spec.limits.cpu_period_us, spec.limit.cpu_milli
     least = limits.cpu_limit_milli_min(period_us)
-    expected = f"0, or at least {least} with a period of {period_us} us: the kernel takes no quota below 1 ms"
+    expected = (
+        f"Use 0, or at least {least} with a period of {period_us} microseconds. The kernel rejects quotas below 1 ms."
+    )
     _require(asked == 0 or asked >= least or least == limits.CPU_LIMIT_MILLI_MIN, "limit.cpu_milli", asked, expected)
 
 
 def _check_life(spec: JobSpec) -> None:
     health = spec.life.health
     reached = health is None or not health.connects or spec.network != "none"
-    _require(reached, "life.health", "tcp or http without a network", "a command, or the network bridge")
+    _require(
+        reached,
+        "life.health",
+        "tcp or http without a network",
+        "TCP and HTTP checks require a network. Use a command check, or the bridge network.",
+    )
     one = health is None or spec.life.image_health is None or (spec.service is not None and spec.service.port_check)
-    _require(one, "life.health", "beside changes of the image's check", "its own check as a whole, or those alone")
+    _require(
+        one,
+        "life.health",
+        "with overrides for the image's check",
+        "Either define a complete health check or override the image's check, not both.",
+    )
     for name in ("terminal", "stdin_open"):
         alone = not getattr(spec.life, name) or not (spec.shares_containers or spec.user is not None)
-        _require(alone, f"life.{name}", True, "false with `reuse`, and for a job that runs as a user of the hosts")
-    expected = "false with `init`, `reuse`, a batch script or tasks that run together: there an init is process 1"
+        _require(
+            alone,
+            f"life.{name}",
+            True,
+            "This option cannot be used with `reuse`, or for a job that runs as a host user.",
+        )
+    expected = (
+        "This option cannot be used with `init`, `reuse`, a batch script or a gang, because an init process is PID 1 "
+        "in those cases."
+    )
     _require(not (spec.life.systemd and spec.has_init), "life.systemd", True, expected)
     warn_s, limit_s = spec.life.warn_s, spec.time_limit_s
     # As in Slurm, a script's warning comes at once where its limit is shorter, and never where it has none.
     in_time = not warn_s or spec.script is not None or (limit_s is not None and warn_s < limit_s)
-    _require(in_time, "life.warn_s", warn_s, "less than the job's own time_limit_s")
+    _require(in_time, "life.warn_s", warn_s, "The job must have a time limit that is longer than this warning time.")
 
 
 def _check_exclusive_cores(spec: JobSpec) -> None:
     count, cpu_milli = spec.limits.exclusive_cores, spec.request.cpu_milli
-    _require(spec.request.get(EXCLUSIVE_CORES) == count, "extra", spec.request.extra, f"{EXCLUSIVE_CORES} as in limits")
-    _require(cpu_milli >= 1000 * count, "cpu", cpu_milli, f"ask for at least {count} cores to own {count}")
+    _require(
+        spec.request.get(EXCLUSIVE_CORES) == count,
+        "extra",
+        spec.request.extra,
+        f"The count of {EXCLUSIVE_CORES} must equal limits.exclusive_cores.",
+    )
+    _require(
+        cpu_milli >= 1000 * count,
+        "cpu",
+        cpu_milli,
+        f"Request at least one core for each exclusive core, {count} in total.",
+    )
 
 
 def _check_env(env: Iterable[tuple[str, str]]) -> None:
     for name, value in env:
         _require(VARIABLE.fullmatch(name), "env", name, VARIABLE_EXPECTED)
-        _require("\0" not in value, "env", f"{name}={value}", "a value without NUL bytes")
+        _require("\0" not in value, "env", f"{name}={value}", "The value must not contain NUL bytes.")
 
 
 def _check_array(array: ArrayRange) -> None:
     text = f"{array.first}-{array.last}:{array.step}%{array.throttle}"
-    _require(array.step >= 1, "array", text, "a step of at least 1")
-    _require(0 <= array.first <= array.last, "array", text, "FIRST-LAST with 0 <= FIRST <= LAST")
-    _require(len(array) <= MAX_TASKS_PER_JOB, "array", text, f"at most {MAX_TASKS_PER_JOB} tasks")
-    _require(array.last < 1 << 31, "array", text, "indices below 2147483648")
-    _require(array.throttle >= 0, "array", text, "a throttle of at least 1, or none")
+    _require(array.step >= 1, "array", text, "The step must be at least 1.")
+    _require(0 <= array.first <= array.last, "array", text, "Use FIRST-LAST with 0 <= FIRST <= LAST.")
+    _require(len(array) <= MAX_TASKS_PER_JOB, "array", text, f"An array can have at most {MAX_TASKS_PER_JOB} tasks.")
+    _require(array.last < 1 << 31, "array", text, "The indices must be below 2147483648.")
+    _require(array.throttle >= 0, "array", text, "The limit after % must be at least 1. Omit it for no limit.")
     if array.listed:
         whole = array.step == 1 and (array.listed[0][0], array.listed[-1][1]) == (array.first, array.last)
-        _require(whole and joined(array.listed) == array.listed, "array", text, "its list in order, from FIRST to LAST")
+        _require(
+            whole and joined(array.listed) == array.listed,
+            "array",
+            text,
+            "The listed indices must be in ascending order, from FIRST to LAST.",
+        )
 
 
 def _check_numbers(spec: JobSpec) -> None:
-    _require(abs(spec.priority) <= 1_000_000, "priority", spec.priority, "from -1000000 to 1000000")
-    _require(1 <= spec.attempts_max <= 1000, "attempts_max", spec.attempts_max, "from 1 to 1000")
-    _require(1 <= spec.pids_max <= 1 << 22, "pids_max", spec.pids_max, "from 1 to 4194304")
-    _require(0 <= spec.stop_grace_s <= 3600, "stop_grace_s", spec.stop_grace_s, "from 0 to 3600 seconds")
+    _require(abs(spec.priority) <= 1_000_000, "priority", spec.priority, "Use a number from -1000000 to 1000000.")
+    _require(1 <= spec.attempts_max <= 1000, "attempts_max", spec.attempts_max, "Use a number from 1 to 1000.")
+    _require(1 <= spec.pids_max <= 1 << 22, "pids_max", spec.pids_max, "Use a number from 1 to 4194304.")
+    _require(0 <= spec.stop_grace_s <= 3600, "stop_grace_s", spec.stop_grace_s, "Use 0 to 3600 seconds.")
     if spec.time_limit_s is not None:
         good = math.isfinite(spec.time_limit_s) and spec.time_limit_s > 0
-        _require(good, "time_limit_s", spec.time_limit_s, "a positive number of seconds")
+        _require(good, "time_limit_s", spec.time_limit_s, "Use a positive number of seconds.")
 
 
 def _check_constraints(constraints: tuple[Constraint, ...]) -> None:
-    _require(len(constraints) <= 32, "constraints", len(constraints), "at most 32")
+    _require(len(constraints) <= 32, "constraints", len(constraints), "A job can have at most 32 constraints.")
     most = max((len(each.alternatives) for each in constraints), default=0)
-    _require(most <= 32, "constraints", most, "at most 32 alternatives")
+    _require(most <= 32, "constraints", most, "A constraint can have at most 32 alternatives.")
     for each in (one for listed in constraints for one in listed.alternatives):
-        _require(_LABEL.fullmatch(each.label), "constraint", each.label, "a label's name")
+        _require(_LABEL.fullmatch(each.label), "constraint", each.label, "Use the name of a node label.")
         if each.operator in (Operator.IN, Operator.NOT_IN):
-            _require(each.values, f"constraint on {each.label}", each.values, "at least one value")
+            _require(each.values, f"constraint on {each.label}", each.values, "Give at least one value.")

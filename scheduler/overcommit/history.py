@@ -170,13 +170,13 @@ def encode_digest(node: NodeOvercommit) -> bytes | None:
 def decode_digest(value: bytes) -> Digest:
     """Read what another node says; BadMessage."""
     if len(value) > DIGEST_BYTES_MAX:
-        raise BadMessage(f"a digest of use of {len(value)} bytes; at most {DIGEST_BYTES_MAX} are read")
+        raise BadMessage(f"The usage digest is {len(value)} bytes, which exceeds the limit of {DIGEST_BYTES_MAX}.")
     try:
         digest = _decode_digest(value)
     except msgspec.MsgspecError as error:
-        raise BadMessage(f"no digest of use: {error}") from error
+        raise BadMessage(f"Cannot decode the usage digest: {error}") from error
     if len(digest.hours) != HOURS or min(digest.hours) < 0 or max(digest.hours) <= 0:
-        raise BadMessage("a digest of use without a day")
+        raise BadMessage("The usage digest has no valid daily profile.")
     return digest
 
 

@@ -79,12 +79,12 @@ def describe_affinity(rule: Constraint) -> str:
     """Write a rule that a node does not obey."""
     word = rule.values[1]
     if rule.operator is Operator.NEAR:
-        return f"nothing of {word} runs there to be near to"
+        return f"not running {word}, which the job must be near"
     most = int(rule.values[2]) + 1
     return (
-        f"{most} of its own tasks there, the most allowed"
+        f"at the limit of {most} of the job's tasks per node"
         if counts_itself(rule)
-        else f"the job is to be apart from {word}"
+        else f"running {word}, which the job must avoid"
     )
 
 

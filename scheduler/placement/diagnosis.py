@@ -37,8 +37,11 @@ class ExhaustedDimension(msgspec.Struct, frozen=True):
     def describe(self, nodes: int) -> str:
         """Say it in words; `nodes`: how many there are in all."""
         need, free = (format_amount(self.dimension, value) for value in (self.need, max(0, self.most_free)))
-        never = f", {self.never} of them could never take it" if self.never else ""
-        return f"{self.dimension} is short on {self.nodes} of {nodes} nodes (asks {need}, at best {free} free){never}"
+        never = f", of which {self.never} could never fit the task" if self.never else ""
+        return (
+            f"insufficient {self.dimension} on {self.nodes} of {nodes} nodes (requested {need}, at most {free} "
+            f"free){never}"
+        )
 
 
 class DisabledNodes(msgspec.Struct, frozen=True):

@@ -118,7 +118,7 @@ class PlacementEngine:
     def _new_slot(self) -> int:
         if self._unused:
             return self._unused.pop()
-        assert len(self._nodes) < SLOTS_MAX, "a cluster has a million nodes at most"
+        assert len(self._nodes) < SLOTS_MAX, "a cluster can have at most a million nodes"
         self._nodes.append(None)
         self._sizes.append(None)
         self._free.append(Resources())
@@ -196,14 +196,14 @@ class PlacementEngine:
         if self._hopeless and (request, constraints) in self._hopeless:
             return {}
         index, memory = self._index_for((constraints, (), images)).index, request.memory_bytes
-        assert isinstance(index, GridIndex), "asked for where nodes are kept in grids alone"
+        assert isinstance(index, GridIndex), "this path requires a grid index"
         rest, ring = memory * self._scale.memory, mix_bits(seed) if self._drawn else 0
         slot = index.first_plain(request.cpu_milli, memory, rest, self._bonus_max if images else 0, ring)
         if slot < 0:
             self._give_up((request, constraints), NONE)
             return {}
         node = self._nodes[slot]
-        assert node is not None, "only nodes that are there are found"
+        assert node is not None, "the index returned a removed node"
         return {node.name: 1}
 
     def _fill(
@@ -213,7 +213,7 @@ class PlacementEngine:
         request, places = asked[0], {}
         for slot in slots:
             node = self._nodes[slot]
-            assert node is not None, "only nodes that are there are found"
+            assert node is not None, "the index returned a removed node"
             times = places[node.name] = min(count, _times(request, self._free[slot]), per_node or count)
             count -= times
             if count <= 0:
@@ -232,7 +232,7 @@ class PlacementEngine:
     def _settle(self, slot: int) -> str:
         """Undo what was tentatively taken."""
         node = self._nodes[slot]
-        assert node is not None, "only nodes that are there are found"
+        assert node is not None, "the index returned a removed node"
         if self._free[slot] is not node.free:
             self._set(slot, node.free)
         return node.name
@@ -433,7 +433,7 @@ class PlacementEngine:
     def _fine(self, request: Resources, asked: tuple[float, ...], free: Resources, shares: tuple[float, ...]) -> float:
         if self._policy.scorer is not None:
             return self._policy.scorer(asked, shares)
-        assert self._residue is not None, "a policy has a score, learns, or is an order"
+        assert self._residue is not None, "this policy has neither a scorer nor a residue model"
         growth = self._residue.growth((request.cpu_milli, request.memory_bytes), (free.cpu_milli, free.memory_bytes))
         return -RESIDUE_WEIGHT * growth - (sum(shares) - sum(asked)) / len(shares)
 

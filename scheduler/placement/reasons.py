@@ -16,14 +16,14 @@ RUNNERS_UP = 2
 
 def chosen_by_policy(policy: str, others: Sequence[str], constraints: Sequence[Constraint]) -> str:
     """Say what spoke for the chosen node, before which others."""
-    first = "preferences and spreading first, then " if any(each.soft for each in constraints) else ""
+    first = "preferences and spread rules first, then " if any(each.soft for each in constraints) else ""
     return f": {first}{POLICY_REASONS[policy]} ({policy}), {_before(others)}"
 
 
 def backfilled_past(first: int, others: Sequence[str]) -> str:
     """Say that a job behind the first in the queue was let past, before which other nodes."""
-    return f": it slips past job {first} without delaying it, {_before(others)}"
+    return f": backfilled past job {first} without delaying it, {_before(others)}"
 
 
 def _before(others: Sequence[str]) -> str:
-    return f"before {' and '.join(others[:RUNNERS_UP])}" if others else "nowhere else is room"
+    return f"preferred over {' and '.join(others[:RUNNERS_UP])}" if others else "no other node had capacity"

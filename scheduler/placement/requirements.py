@@ -54,27 +54,27 @@ TIME = "time"
 
 MISSING_LIMITS = {
     **{option.needs[1]: option.lack for option in OPTIONS if option.needs and option.lack},
-    "disk": "no block I/O limits for its disk",
-    FREEZE: "no freezer",
+    "disk": "no support for block I/O limits on its disk",
+    FREEZE: "no cgroup freezer",
 }
 """Ability to what is said of a node without it."""
 
 MISSING_GRANTS = {
     "volumes": "no volume",
     "volumes-writable": "no writable volume",
-    "files": "it can't give",
-    "seccomp": "no system call filter",
-    "capabilities": "its operator does not allow the capability",
-    "security": "its containers have no choice of",
-    "network": "its network lacks",
-    "networks": "it has no network",
-    "classes": "it has no traffic class",
-    "checks": "it can't check a task's health by",
-    PULLS: "its release has no images from a",
-    IMAGES: "its release gives images no",
-    PROCESSES: "it can't start a command with",
-    SERVICES: "its release has no service",
-    user.HOST: "it does not let jobs have its host's",
+    "files": "no support for the file option",
+    "seccomp": "no seccomp profile",
+    "capabilities": "no operator permission for the capability",
+    "security": "no support for the security option",
+    "network": "no support for the network option",
+    "networks": "no network named",
+    "classes": "no traffic class",
+    "checks": "no support for health checks of type",
+    PULLS: "no support in its release for images from a",
+    IMAGES: "no support in its release for the image option",
+    PROCESSES: "no support for the process option",
+    SERVICES: "no support in its release for service",
+    user.HOST: "jobs may not use the host's",
 }
 """Label of what an operator grants to what is said of a node that does not; the name asked for follows."""
 
@@ -180,18 +180,20 @@ def describe_missing(constraint: Constraint) -> str:
         case Operator.HAS if constraint.label in MISSING_GRANTS:
             return f"{MISSING_GRANTS[constraint.label]} {value}"
         case Operator.HAS:
-            return f"no {constraint.label.removesuffix('s')} {value} in its table"
+            return f"no {constraint.label.removesuffix('s')} named {value}"
         case Operator.EXISTS:
             return f"no label {constraint.label}"
         case Operator.ABSENT:
-            return f"it has the label {constraint.label}"
+            return f"the label {constraint.label} is present"
         case Operator.EVEN:
-            return f"the job's tasks are to be spread over {constraint.label}: first {value}"
+            return f"spreading over {constraint.label} requires the next task on {value}"
         case Operator.WITHIN if constraint.label in (MAXIMUM + CORE, MAXIMUM + MEMORY_NODE):
-            return f"it has no {constraint.label.removeprefix(MAXIMUM).replace('-', ' ')} {value}"
+            return f"no {constraint.label.removeprefix(MAXIMUM).replace('-', ' ')} {value}"
         case Operator.WITHIN if constraint.label == MAXIMUM + DISK:
-            return f"its disk is smaller than {int(value) / (1 << 30):.3g} GiB"
+            return f"disk smaller than {int(value) / (1 << 30):.3g} GiB"
         case Operator.WITHIN:
-            asked = "no bound" if value == _EVERYTHING else value
-            return f"its maximum of {constraint.label.removeprefix(MAXIMUM)} is below what is asked ({asked})"
-    return f"the constraint {constraint.label} {constraint.operator.value}{f' {value}' if value else ''}"
+            asked = "unlimited" if value == _EVERYTHING else value
+            return f"the maximum {constraint.label.removeprefix(MAXIMUM)} is below the request ({asked})"
+    return (
+        f"the constraint {constraint.label} {constraint.operator.value}{f' {value}' if value else ''} is not satisfied"
+    )

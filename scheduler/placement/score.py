@@ -70,13 +70,13 @@ POLICIES: dict[str, Policy] = {
 
 
 POLICY_REASONS = {
-    "best-fit": "the fullest it fits on",
-    "spread": "the emptiest",
-    "balance": "CPU and memory run out together",
-    "dot-product": "what it asks for is most like what is free",
-    "cosine": "what it asks for is most like what is free",
-    "norm": "the least left over",
-    "residue": "the least becomes useless to others",
+    "best-fit": "the fullest node with enough capacity",
+    "spread": "the emptiest node",
+    "balance": "the best balance of CPU and memory",
+    "dot-product": "the free capacity that best matches the request",
+    "cosine": "the free capacity that best matches the request",
+    "norm": "the least leftover capacity",
+    "residue": "the least unusable leftover capacity",
 }
 """Why each policy chooses a node, in words for users."""
 

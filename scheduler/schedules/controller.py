@@ -174,7 +174,9 @@ class ScheduleController(Part):
             known = [job for each in running if (job := self._jobs.get(each)) is not None]
             waits = next((job.id for job in known if job.waiting), 0)
             if waits or schedule.overlap is Overlap.SKIP:
-                return Run(unix_s, why=f"job {waits} still waits" if waits else f"job {running[-1]} still runs")
+                return Run(
+                    unix_s, why=f"job {waits} is still pending" if waits else f"job {running[-1]} is still running"
+                )
             after = (*spec.queueing.after, *(Dependency(After.ANY, each) for each in running))
             spec = replace(spec, queueing=replace(spec.queueing, after=after))
         submission = SubmitJob(schedule.owner, spec, self._wall.unix_s(fx.now), run_key(schedule.name, unix_s, manual))
@@ -286,7 +288,7 @@ class ScheduleController(Part):
         needed = voters // 2 + 1
         granted = sum(ballot.votes.values())
         if not ballot.votes[me] or len(ballot.votes) - granted > voters - needed:
-            self._decide(fx, schedule, Run(moment, why="another node may have started it, and is away"))
+            self._decide(fx, schedule, Run(moment, why="an unreachable node may already have started it"))
         elif granted >= needed and (not silent or fx.now >= ballot.begun_s + ASK_AGAIN_S):
             self._vote(fx, key, Vote(moment))
             self._decide(fx, schedule, self.start(fx, schedule, moment, (*ballot.jobs, *self._going(key))))
@@ -301,9 +303,9 @@ class ScheduleController(Part):
         """Nothing more is to become of this moment."""
         first = Times(schedule.every, schedule.timezone, schedule.born).next(schedule.done)
         if first < run.unix_s:
-            self.tell(fx, schedule, NoticeKind.SCHEDULE_MISSED, f"its runs from {format_time(first)} on were missed")
+            self.tell(fx, schedule, NoticeKind.SCHEDULE_MISSED, f"missed its runs since {format_time(first)}")
         if not run.job:
-            text = f"no run for {format_time(run.unix_s)}"
+            text = f"skipped the run at {format_time(run.unix_s)}"
             self.tell(fx, schedule, NoticeKind.SCHEDULE_SKIPPED, phrase(text, run.why))
         self._ballots.pop(schedule.key, None)
         runs = (*schedule.runs, run)[-RUNS_KEPT:]

@@ -46,12 +46,14 @@ class ScheduleRequests(Part):
         wanted, unix_s = event.schedule, int(event.unix_s)
         old = self._definitions.get(wanted.key)
         validate(replace(wanted.spec, name=wanted.name))
-        require(len(wanted.every) <= TEXT_MAX, "every", wanted.every[:TEXT_MAX], f"{TEXT_MAX} characters at most")
+        require(len(wanted.every) <= TEXT_MAX, "every", wanted.every[:TEXT_MAX], f"Use at most {TEXT_MAX} characters.")
         wanted = replace(wanted, every=canonical(wanted.every))
         if old is not None and old.paused_by_operator:
             wanted = replace(wanted, paused=True, paused_by_operator=True)
         if old is not None and event.new:
-            raise NotPossible(f"schedule {wanted.name} is there already: say its name to change it, or another one")
+            raise NotPossible(
+                f"Schedule {wanted.name} already exists. Pass its name explicitly to update it, or choose another name."
+            )
         same = old is not None and (old.every, old.timezone) == (wanted.every, wanted.timezone)
         new = replace(
             wanted,
@@ -60,15 +62,25 @@ class ScheduleRequests(Part):
             done=max(unix_s, old.done if old is not None else 0),
             runs=old.runs if old is not None else (),
         )
-        require(new.spec.kind is JobKind.BATCH, "kind", new.spec.kind.value, "batch, or nothing: a service runs on")
+        require(
+            new.spec.kind is JobKind.BATCH,
+            "kind",
+            new.spec.kind.value,
+            "Only batch jobs can be scheduled, because a service runs continuously.",
+        )
         self._check(SubmitJob(new.owner, new.spec, event.unix_s))
         size = len(msgspec.msgpack.encode(new.spec)) + len(new.source)
-        require(size <= BYTES_MAX, "spec", f"{size} bytes", f"at most {BYTES_MAX} with its script and environment")
+        require(
+            size <= BYTES_MAX,
+            "spec",
+            f"{size} bytes",
+            f"A scheduled job may be at most {BYTES_MAX} bytes, including its script and environment.",
+        )
         times = Times(new.every, new.timezone, new.born)
         if event.test:
             return ScheduleView(new, times.next(unix_s))
         self._definitions.write(fx, new.key, new, AHEAD)
-        text = f"is to run every {new.every} ({new.timezone})"
+        text = f"set to run every {new.every} ({new.timezone})"
         self._controller.tell(fx, new, NoticeKind.SCHEDULE_CHANGED, text, event.by)
         return self.view(new.key, event.unix_s)
 
@@ -81,7 +93,7 @@ class ScheduleRequests(Part):
             case ScheduleStep.RUN:
                 run = self._controller.start_manually(fx, schedule, int(event.unix_s))
                 if not run.job:
-                    raise NotPossible(f"it can't run: {run.why}")
+                    raise NotPossible(f"Cannot run schedule {schedule.name}: {run.why}")
                 new = replace(schedule, runs=(*schedule.runs, run)[-RUNS_KEPT:])
             case ScheduleStep.REMOVE:
                 view = self.view(event.key, event.unix_s)
@@ -93,7 +105,7 @@ class ScheduleRequests(Part):
                 locked = paused and (schedule.paused_by_operator or (event.operator and event.by != schedule.owner))
                 done = max(schedule.done, int(event.unix_s))
                 new = replace(schedule, paused=paused, paused_by_operator=locked, done=done)
-                text = "is paused" if paused else "goes on"
+                text = "paused" if paused else "resumed"
                 self._controller.tell(fx, schedule, NoticeKind.SCHEDULE_CHANGED, text, event.by)
         self._definitions.write(fx, event.key, new, AHEAD)
         return self.view(event.key, event.unix_s)
@@ -109,7 +121,7 @@ class ScheduleRequests(Part):
             return ScheduleView(schedule, 0, "only an operator can resume it" if schedule.paused_by_operator else "")
         times = Times(schedule.every, schedule.timezone, schedule.born)
         due = times.last(unix_s - LATE_S, schedule.done)
-        doing = f"the run for {format_time(due)} waits until more than half of the nodes are in reach" if due else ""
+        doing = f"the run at {format_time(due)} is waiting until a majority of the nodes is reachable" if due else ""
         return ScheduleView(schedule, times.next(unix_s), doing)
 
     def views(self, owner: str, unix_s: float) -> Iterator[ScheduleView]:

@@ -13,7 +13,9 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.spec.part import require
 
 PERIOD_S_MIN = 5
-EXPECTED = "a cron expression such as '0 3 * * *', a period such as 5m, or words such as day@03:00 or mon-fri@18:30"
+EXPECTED = (
+    "Use a cron expression such as '0 3 * * *', an interval such as 5m, or a phrase such as day@03:00 or mon-fri@18:30."
+)
 _PERIOD = re.compile(r"(?:(\d{1,4})d)?(?:(\d{1,5})h)?(?:(\d{1,6})m)?(?:(\d{1,7})s)?")
 _WORDS = re.compile(r"([a-z,-]+)(?:@(\d{1,2}):(\d\d))?")
 _DAYS = {
@@ -45,21 +47,21 @@ class Times:
         try:
             self._zone = ZoneInfo(timezone)
         except (ValueError, KeyError, OSError):
-            raise InvalidSpec("timezone", timezone, "a name such as America/Sao_Paulo or UTC") from None
+            raise InvalidSpec("timezone", timezone, "Use a time zone name such as America/Sao_Paulo or UTC.") from None
         self._born = born
         self._period_s = 0
         if text and (period := _PERIOD.fullmatch(text)):
             days, hours, minutes, seconds = (int(each or 0) for each in period.groups())
             self._period_s = ((days * 24 + hours) * 60 + minutes) * 60 + seconds
-            require(self._period_s >= PERIOD_S_MIN, "every", every, f"at least {PERIOD_S_MIN}s")
+            require(self._period_s >= PERIOD_S_MIN, "every", every, f"The interval must be at least {PERIOD_S_MIN}s.")
             return
         self._moments = CronSim
         self._cron = _cron(_CRON_WORDS.get(text, text))
         try:
             require(len(self._cron.split()) == 5, "every", every, EXPECTED)
-            require(self.next(born) > 0, "every", every, "a day that comes in the next 50 years")
+            require(self.next(born) > 0, "every", every, "The expression must match a date within the next 50 years.")
         except CronSimError as error:
-            raise InvalidSpec("every", every, f"{EXPECTED} ({str(error).lower()})") from None
+            raise InvalidSpec("every", every, f"{error}. {EXPECTED}") from None
 
     def next(self, unix_s: float) -> int:
         """Return the first moment after this time, 0 if none comes."""

@@ -231,7 +231,9 @@ class ServiceController(Part):
         if progress.ended:
             fewer, progress.ended = replace(service, replicas=max(0, service.replicas - progress.ended)), 0
             self.definitions.write(fx, key, fewer, noted=True)
-            tell_service(fx, service, NoticeKind.SERVICE_STEP, "an instance has ended well, and is not started again")
+            tell_service(
+                fx, service, NoticeKind.SERVICE_STEP, "an instance completed successfully and will not be restarted"
+            )
             return
         # Other homes' instances on a node that knows services no more are plain jobs, until it is upgraded again.
         strange = self.definitions.strange(fx.now)
@@ -265,8 +267,8 @@ class ServiceController(Part):
             self.definitions.write(
                 fx, key, replace(service, version=service.proven, failed=service.version, why=why), noted=True
             )
-            back = f"; back to version {service.proven}" if service.proven else ""
-            failed = f"version {service.version} is given up: {why}{back}"
+            back = f"; rolling back to version {service.proven}" if service.proven else ""
+            failed = f"deployment of version {service.version} failed: {why}{back}"
             tell_service(fx, service, NoticeKind.SERVICE_FAILED, failed)
             return
         if (step.start or step.stop) and step.doing != progress.told:
@@ -274,13 +276,13 @@ class ServiceController(Part):
             tell_service(fx, service, NoticeKind.SERVICE_STEP, step.doing)
         self._stop(fx, service, [each for each in instances if each.job in step.stop])
         if step.start and self._may_come_back(fx.now):
-            progress.doing = "waits for nodes that may come back with their instances"
+            progress.doing = "waiting for nodes that may return with their instances"
         elif step.start and fx.now >= progress.pause_until_s:
             self._start(fx, service, progress, step.start, instances)
         if step.done and not goal.proven:
             progress.failures.clear()
             self.definitions.write(fx, key, service.proven_by(service.version), noted=True)
-            well = f"version {service.version} runs with all its instances"
+            well = f"all instances of version {service.version} are running"
             tell_service(fx, service, NoticeKind.SERVICE_HEALTHY, well)
         if not step.done:
             self._timers.set(("service", key), fx.now + LOOK_S)
@@ -329,7 +331,7 @@ class ServiceController(Part):
             try:
                 job_id = self._jobs.submit(fx, SubmitJob(service.owner, wanted, self._wall.unix_s(fx.now)))
             except SchedulerError as error:
-                progress.doing, progress.pause_until_s = f"can't start an instance: {error}", fx.now + START_PAUSE_S
+                progress.doing, progress.pause_until_s = f"cannot start an instance: {error}", fx.now + START_PAUSE_S
                 return
             progress.jobs[job_id] = None
             job = self._jobs.get(job_id)
@@ -354,7 +356,7 @@ class ServiceController(Part):
                 self._jobs.end(fx, each.job)
             elif each.job in told and self.definitions.known_by(told[each.job][0]):
                 node, id_ = told[each.job]
-                fx.send(node, StopInstance(service.key, id_, why or f"its service runs version {service.version}"))
+                fx.send(node, StopInstance(service.key, id_, why or f"its service now runs version {service.version}"))
 
     def _ended(self, progress: ServiceProgress, job: Job) -> None:
         """An instance's job is over. One that was not cancelled has failed for good."""

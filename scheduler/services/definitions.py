@@ -133,7 +133,10 @@ class Definitions(Part, Generic[V]):
         if value is None:
             owner, _, name = key.rpartition("/")
             others = (each.key.rpartition("/")[2] for each in self.all(owner))
-            raise self._kind.unknown(f"no {self._kind.name.removesuffix('s')} {name}{did_you_mean(name, others)}")
+            raise self._kind.unknown(
+                f"{self._kind.name.removesuffix('s').capitalize()} {name!r} not "
+                f"found{did_you_mean(name, others) or '.'}"
+            )
         return value
 
     def all(self, owner: str = "") -> list[V]:
@@ -186,8 +189,8 @@ class Definitions(Part, Generic[V]):
             self.await_keeper(fx, value)
             return ""
         self.write(fx, key, replace(value, keeper=self._me))  # type: ignore[type-var]
-        why = f"can't keep {self._kind.name}" if self._view.alive(value.keeper) else "is away"
-        return f"{self._me} keeps it from now on, for {value.keeper} {why}"
+        why = f"cannot control {self._kind.name}" if self._view.alive(value.keeper) else "is unreachable"
+        return f"{self._me} took over as controller because {value.keeper} {why}"
 
     def _choice(self, key: str, specs: Iterable[JobSpec]) -> str:
         able = [node for node in (self._me, *self.peers(specs)) if self.can_keep(node)]
@@ -291,8 +294,9 @@ class Definitions(Part, Generic[V]):
         owners = Counter(each.owner for each in self.all())
         if not may_have_more(owners[owner], owners.total(), self._kind.most):
             raise Overloaded(
-                f"{owner} has {owners[owner]} of the cluster's {owners.total()} {self._kind.name}, "
-                f"{self._kind.most} at most: what is left is for others; remove some"
+                f"User {owner} has {owners[owner]} of the cluster's {owners.total()} {self._kind.name}. The limit is "
+                f"{self._kind.most}, and the remainder is reserved for other users. "
+                f"Remove some {self._kind.name} first."
             )
 
     def _take(self, fx: Effects, entries: list[Any]) -> None:

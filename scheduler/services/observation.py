@@ -149,10 +149,10 @@ class ServiceObserver(Part):
         reach = job.reach.get(0)
         addresses = reach.addresses if reach is not None else ()
         times = f"{task.tries} time{'s' * (task.tries != 1)}"
-        again = f"started again {times}, last after: {self._why(job)}" if task.tries else ""
+        again = f"restarted {times}, most recently after: {self._why(job)}" if task.tries else ""
         why = self._absence(job, now) or seen.why or again
         if job.id in self._roomless_s:
-            why = f"{why}; {self._without_place(job)} (fofoca explain {job.id})"
+            why = f"{why}; {self._without_place(job)} (run `fofoca explain {job.id}`)"
         return InstanceView(job.id, 0, task.node, task.state, seen.version, seen.ready, addresses, why)
 
     def _without_place(self, job: Job) -> str:
@@ -161,8 +161,8 @@ class ServiceObserver(Part):
         causes = [describe_excluded(count, text) for text, count in explained.constraints]
         causes += map(str, explained.disabled)
         if explained.short or not causes:
-            return "no node has room to start it again"
-        return f"no node may start it again: {'; '.join(causes)}"
+            return "no node has the capacity to restart it"
+        return f"no node is eligible to restart it: {'; '.join(causes)}"
 
     def _absence(self, job: Job, now: float) -> str:
         """Say why nothing is heard of an instance, and what becomes of it; "" where its node answers."""

@@ -86,7 +86,8 @@ class ServiceRequests(Part):
         if old is not None and is_of_another(old, event.spec):
             project = project_of(event.spec)
             raise NotPossible(
-                f"service {event.name} is there already, and not of project {project}; name another project"
+                f"Service {event.name} already exists and does not belong to project {project}. "
+                "Use another project name."
             )
         self._check_ports(key, event)
         new = self._with_spec(old, event, replicas, at_once)
@@ -97,7 +98,12 @@ class ServiceRequests(Part):
 
     def on_scale(self, fx: Effects, event: ScaleService) -> ServiceView:
         old = self._definitions.known(event.key)
-        require(0 <= event.replicas <= REPLICAS_MAX, "replicas", event.replicas, f"from 0 to {REPLICAS_MAX}")
+        require(
+            0 <= event.replicas <= REPLICAS_MAX,
+            "replicas",
+            event.replicas,
+            f"The value must be between 0 and {REPLICAS_MAX}.",
+        )
         return self._write(fx, old, replace(old, replicas=event.replicas), event.by)
 
     def on_roll_back(self, fx: Effects, event: RollBackService) -> ServiceView:
@@ -105,11 +111,13 @@ class ServiceRequests(Part):
         version = event.version or old.previous
         kept = ", ".join(str(each.number) for each in old.versions)
         if not version and len(old.versions) == 1:
-            raise NotPossible(f"{old.name} has no former version: {kept} is the only one")
+            raise NotPossible(f"Cannot roll back {old.name}: version {kept} is its only version.")
         if not version:
-            raise NotPossible(f"no former version of {old.name} was healthy; those kept are {kept}")
+            raise NotPossible(
+                f"Cannot roll back {old.name}: no earlier version was healthy. The stored versions are {kept}."
+            )
         if old.spec_of(version) is None:
-            raise InvalidSpec("version", version, f"one that is kept: {kept}")
+            raise InvalidSpec("version", version, f"Use one of the stored versions: {kept}.")
         return self._write(fx, old, replace(old, version=version), event.by)
 
     def on_remove(self, fx: Effects, event: RemoveService) -> ServiceView:
@@ -136,11 +144,11 @@ class ServiceRequests(Part):
         leaving = len({each.id.job for each in told} - {each.job for each in instances})
         keeper = service.keeper == self._me
         away = ABSENCES.get(self._view.membership(service.keeper))
-        keepers = f"{away}; another node takes its place" if away else "knows more"
-        doing = progress.doing if keeper else f"its keeper, {service.keeper}, {keepers}"
+        keepers = f"{away}; another node will take over" if away else "has the details"
+        doing = progress.doing if keeper else f"its controller, {service.keeper}, {keepers}"
         state = _state_of(service, instances)
         if keeper and state is ServiceState.HEALTHY:
-            doing = "" if service.replicas else "nothing is left to run"
+            doing = "" if service.replicas else "no instances to run"
         if service.owner in self._job_policy.suspended:
             doing = OWNER_SUSPENDED
         return ServiceView(service, state, instances, leaving, doing, progress.revision)
@@ -197,7 +205,12 @@ class ServiceRequests(Part):
         versions = (*kept, ServiceVersion(number, event.spec))
         size = len(msgspec.msgpack.encode(versions))
         most = MESSAGE_BYTES_MAX // 2
-        require(size <= most, "spec", f"{size} bytes in {len(versions)} versions", f"at most {most} bytes")
+        require(
+            size <= most,
+            "spec",
+            f"{size} bytes in {len(versions)} versions",
+            f"The stored versions of a service may total at most {most} bytes.",
+        )
         return replace(old, versions=versions, version=number, replicas=replicas, at_once=at_once)
 
     def _check_ports(self, key: str, event: DeployService) -> None:
@@ -217,8 +230,8 @@ class ServiceRequests(Part):
         before = old.spec_of(old.version) if old is not None else None
         after = service.spec_of(service.version)
         if before is not None and after is not None and untagged(before.image) != untagged(after.image):
-            back = f"`fofoca service rollback {service.name}` brings that back"
-            return (f"{service.name} ran {before.image or 'no image'} until now; {back}", *self._sharing(service))
+            back = f"run `fofoca service rollback {service.name}` to restore it"
+            return (f"{service.name} previously ran {before.image or 'no image'}; {back}", *self._sharing(service))
         return self._sharing(service)
 
     def _sharing(self, service: Service) -> tuple[str, ...]:
@@ -226,8 +239,8 @@ class ServiceRequests(Part):
         project = project_of(spec)
         others = self._definitions.all(service.owner) if project else []
         return tuple(
-            f"{each.name} of project {own} has the same files of a volume; folders of its own keep this project apart, "
-            f"such as {spec.files.volumes[0].name}/{project}"
+            f"{each.name} in project {own} uses the same files in a volume; give this project its own directory, such "
+            f"as {spec.files.volumes[0].name}/{project}"
             for each in others
             if (own := project_of(each.versions[-1].spec)) not in ("", project)
             and share_files(spec, each.versions[-1].spec)
@@ -252,7 +265,7 @@ class ServiceRequests(Part):
         changes = tuple(
             name for name in JobSpec.__struct_fields__ if getattr(before, name, None) != getattr(after, name, None)
         )
-        first = "an old instance ends before a new one starts in its place: both would write to its volumes"
+        first = "each old instance stops before its replacement starts, because both would write to the same volumes"
         doing = first if replaced and others and sharing_files(new, seen) else ""
         return ServiceView(new, ServiceState.UPDATING, planned, doing=doing, starts=starts, changes=changes)
 
@@ -276,6 +289,6 @@ def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceS
 
 def tell_wanted(fx: Effects, old: Service | None, new: Service, by: str) -> None:
     """Record that a user wants another version, or more or fewer instances."""
-    wanted = f"version {new.version} is to run with {new.replicas} instance{'s' * (new.replicas != 1)}"
-    before = f", before it was version {old.version} with {old.replicas}" if old is not None else ""
+    wanted = f"set to version {new.version} with {new.replicas} instance{'s' * (new.replicas != 1)}"
+    before = f" (previously version {old.version} with {old.replicas})" if old is not None else ""
     tell_service(fx, new, NoticeKind.SERVICE_CHANGED, wanted + before, by)

@@ -60,12 +60,22 @@ class JobPolicy:
         if partition is not None:
             spec = self._in_partition(owner, account, spec, name, partition)
         spec = self._in_reservation(owner, account, spec, unix_s)
-        require(not spec.request.get(WHOLE_NODE), "extra", WHOLE_NODE, "queueing.exclusive instead")
+        require(
+            not spec.request.get(WHOLE_NODE),
+            "extra",
+            WHOLE_NODE,
+            "Use --exclusive (queueing.exclusive) to request a whole node.",
+        )
         if queueing.exclusive:
             spec = msgspec.structs.replace(spec, request=spec.request + WHOLE)
         for licence in queueing.licences:
-            known = ", ".join(sorted(each for each, _ in self.settings.of_kind(Licence))) or "none are set"
-            require(self.settings.get(Licence, licence), "queueing.licences", licence, f"a licence of these: {known}")
+            known = ", ".join(sorted(each for each, _ in self.settings.of_kind(Licence))) or "none"
+            require(
+                self.settings.get(Licence, licence),
+                "queueing.licences",
+                licence,
+                f"This licence is not defined. Available licences: {known}.",
+            )
         priority = max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority - queueing.nice))
         if (account, name, priority) == (queueing.account, queueing.partition, spec.priority):
             return spec
@@ -85,7 +95,8 @@ class JobPolicy:
         most = user.jobs_max if user is not None else 0
         if most and unfinished + coming > most:
             raise OwnerOverloaded(
-                f"{owner} has {most} unfinished jobs at this home, the most that jobs_max allows a user"
+                f"Cannot submit more jobs: the jobs_max setting limits {owner} to {most} unfinished jobs on this home "
+                "node. Wait for jobs to finish, or cancel some."
             )
 
     def _account(self, owner: str, wanted: str, *, named_anyhow: bool) -> str:
@@ -98,7 +109,10 @@ class JobPolicy:
         known = ", ".join(sorted(each for each, value in accounts.items() if not value.users or owner in value.users))
         mine = name in accounts and (not accounts[name].users or owner in accounts[name].users)
         require(
-            mine, "queueing.account", name, f"an account of yours: {known}" if known else "leave it out: you have none"
+            mine,
+            "queueing.account",
+            name,
+            f"Use one of your accounts: {known}." if known else "You do not belong to any account. Omit this option.",
         )
         return name
 
@@ -107,14 +121,16 @@ class JobPolicy:
         if not wanted or (wanted == ALL_NODES and not partitions):
             return next(((name, each) for name, each in partitions.items() if each.default), ("", None))
         known = ", ".join(sorted(partitions))
-        right = f"a partition: {known}" if known else "leave it out: this cluster has no partitions"
+        right = (
+            f"Use one of these partitions: {known}." if known else "This cluster has no partitions. Omit this option."
+        )
         require(wanted in partitions, "queueing.partition", wanted, right)
         return wanted, partitions[wanted]
 
     def _in_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
         if (partition.users or partition.accounts) and not _among(owner, account, partition.users, partition.accounts):
-            raise InvalidSpec("queueing.partition", name, "a partition that you or your account may use")
+            raise InvalidSpec("queueing.partition", name, "Neither you nor your account may use this partition.")
         limit_s = spec.time_limit_s
         if limit_s is None and spec.kind is JobKind.BATCH:
             limit_s = partition.time_limit_default_s or partition.time_limit_max_s
@@ -132,7 +148,10 @@ class JobPolicy:
         """
         former = self.settings.get(Partition, former_name) if former_name else Partition()
         if former is None or not all(each in spec.constraints for each in former.constraints):
-            raise NotPossible(f"partition {former_name} is not as it was when the job was taken; submit the job again")
+            raise NotPossible(
+                f"Cannot move the job: partition {former_name} has changed since the job was submitted. "
+                "Submit the job again."
+            )
         constraints = list(spec.constraints)
         for each in former.constraints:
             constraints.remove(each)
@@ -156,7 +175,7 @@ class JobPolicy:
         account = charged_account(self.settings, owner, account)
         mine = value is not None and _among(owner, account, value.users, value.accounts)
         if value is None or not mine or value.end_unix_s <= unix_s:
-            right = "name a reservation that is for you or your account, and not over"
+            right = "Use a reservation that is for you or your account and has not expired."
             raise InvalidSpec("queueing.reservation", name, right)
         return msgspec.structs.replace(
             spec, constraints=(*spec.constraints, Constraint(NODE, Operator.IN, value.nodes))
@@ -179,12 +198,12 @@ class JobPolicy:
             value = self.settings.get(Reservation, queueing.reservation)
             unix_s = self.wall.unix_s(now)
             if value is None or value.end_unix_s <= unix_s:
-                yield PendingReason("reservation", f"reservation {queueing.reservation} is over"), inf
+                yield PendingReason("reservation", f"reservation {queueing.reservation} has expired"), inf
             elif value.start_unix_s > unix_s:
                 when = self.wall.to_monotonic(value.start_unix_s)
                 yield (
                     PendingReason(
-                        "reservation", f"reservation {queueing.reservation} begins {format_time(value.start_unix_s)}"
+                        "reservation", f"reservation {queueing.reservation} starts at {format_time(value.start_unix_s)}"
                     ),
                     when,
                 )
@@ -217,11 +236,15 @@ class JobPolicy:
 
     def _overlap(self, spec: JobSpec, left_s: float) -> str:
         """Say why a reservation that begins in `left_s` is in a job's way, and which time limit would avoid it."""
-        why = "its time limit reaches into that"
+        why = "the job's time limit overlaps the reservation"
         if spec.time_limit_s is None:
-            why = f"without a time limit it is taken to run for {format_duration(self._config.estimate_s)}"
+            why = f"a job without a time limit is assumed to run for {format_duration(self._config.estimate_s)}"
         limit_s = (left_s // 60 - 1) * 60  # a minute for reading and typing
-        return f"{why}, and a limit of {format_duration(limit_s)} would end before it" if limit_s > 0 else why
+        return (
+            f"{why}, but a time limit of {format_duration(limit_s)} would fit before the reservation"
+            if limit_s > 0
+            else why
+        )
 
     def reservations_in_way(self, spec: JobSpec, now: float) -> tuple[str, ...]:
         """Return the names of others' reservations that a job which starts now would run into."""
@@ -257,4 +280,4 @@ def _among(owner: str, account: str, users: tuple[str, ...], accounts: tuple[str
 def _check_time_limit(limit_s: float | None, name: str, partition: Partition) -> None:
     most_s = partition.time_limit_max_s
     if most_s is not None and (limit_s or inf) > most_s:
-        raise InvalidSpec("time_limit_s", limit_s, f"at most {most_s:g} s in partition {name}")
+        raise InvalidSpec("time_limit_s", limit_s, f"Partition {name} allows at most {most_s:g} seconds.")

@@ -27,5 +27,5 @@ def as_users_may(spec: JobSpec, most: int = 0) -> tuple[JobSpec, list[JobWarning
 
 
 def _only_operators(name: str, asked: int, taken: int) -> JobWarning:
-    text = f"{name} {asked} was taken as {taken}: only operators may have a job go before others"
+    text = f"{name} {asked} was changed to {taken}: only operators can put a job ahead of others"
     return JobWarning(text, WarningCode.OPERATORS_ONLY)

@@ -76,4 +76,4 @@ def beyond_limits(settings: ClusterSettings, owner: str, spec: JobSpec) -> Itera
             if need > most and (most or licence):
                 unit = "" if dimension in ("cpu", TASKS) else f" of {dimension}"
                 asks, has = format_amount(dimension, need), format_amount(dimension, most)
-                yield f"it asks for {asks}{unit}, and the limit of {name.replace('/', ' ')} is {has}"
+                yield f"the job requests {asks}{unit}, but the limit of {name.replace('/', ' ')} is {has}"

@@ -50,9 +50,9 @@ class SettingsReplicator(Part):
         entry = self.settings.new_entry(event.name, event.value, self._number, event.unix_s)
         self._take(fx, (entry,))
         if event.value is None:
-            fx.tell(Notice(NoticeKind.SETTING_REMOVED, f"{event.name} is removed", by=event.by))
+            fx.tell(Notice(NoticeKind.SETTING_REMOVED, f"{event.name} removed", by=event.by))
         else:
-            text = phrase(f"{event.name} is set", _difference(old, event.value))
+            text = phrase(f"{event.name} set", _difference(old, event.value))
             fx.tell(Notice(NoticeKind.SETTING_CHANGED, text, by=event.by))
 
     def _check_nodes(self, value: Reservation, old: AnySetting | None) -> None:
@@ -61,7 +61,7 @@ class SettingsReplicator(Part):
         known_before = old.nodes if isinstance(old, Reservation) else ()
         for name in value.nodes:
             if name not in known and name not in known_before:
-                raise InvalidSpec("nodes", name, f"a node of this cluster{did_you_mean(name, known)}")
+                raise InvalidSpec("nodes", name, f"This cluster has no such node{did_you_mean(name, known) or '.'}")
 
     def on_gossip(self, fx: Effects, node: str, digest: bytes) -> None:
         if digest == self.settings.digest:

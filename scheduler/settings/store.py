@@ -52,7 +52,15 @@ class ClusterSettings(VersionedMap[SettingEntry]):
         check_setting(name, value)
         old = self._entries.get(name)
         if old is None and (value is None or self.full):
-            raise InvalidSpec("name", name, f"one of at most {ENTRIES_MAX} that are set")
+            raise InvalidSpec(
+                "name",
+                name,
+                (
+                    "No setting has this name."
+                    if value is None
+                    else f"The cluster already has the maximum of {ENTRIES_MAX} settings."
+                ),
+            )
         forget = unix_s + REMOVED_KEEP_S if value is None else _forget_unix_s(value)
         return SettingEntry(name, next_version(old, unix_s), author, value, forget)
 

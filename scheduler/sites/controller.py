@@ -141,7 +141,7 @@ class SiteController(Part):
             site = with_claims(site, None, unix_s)
             kept = SiteState(site, revision=self._steps.revision(fx))
         elif kept.site.owner != site.owner:
-            raise NotPossible(f"site {site.key} belongs to another user")
+            raise NotPossible(f"Site {site.key} belongs to another user.")
         else:
             site = with_claims(site, kept.site, unix_s)
         wake = event.wake or site.always_on
@@ -195,7 +195,9 @@ class SiteController(Part):
         """Its owner wants its container to end; raises UnknownSite, NotPossible."""
         kept = self._sites.get_kept(key)
         if kept.site.always_on:
-            raise NotPossible(f"site {key} is always on; make it one that is not, or remove it")
+            raise NotPossible(
+                f"Cannot put site {key} to sleep: it is always on. Turn that setting off, or remove the site."
+            )
         if kept.phase in UP:
             self._steps.stop(fx, kept)
             self._steps.arm(kept)
@@ -406,7 +408,7 @@ class SiteController(Part):
     def _next_changed(self, fx: Effects, kept: SiteState, job: Job | None) -> None:
         """The successor runs, or never will; one that does not stay up is followed by another at the next question."""
         if job is None or job.finished or job.task(0).tries >= TRIES_MAX:
-            self._succession.refuse(fx, kept, job.task(0).reason if job is not None else "it ended")
+            self._succession.refuse(fx, kept, job.task(0).reason if job is not None else "the container exited")
         else:
             self._succession.follow(fx, kept)
         if not kept.next_job:
@@ -432,7 +434,7 @@ class SiteController(Part):
             self._steps.write(fx, kept)
         failed = job.task(0).tries - kept.forgiven if kept.phase is SitePhase.STARTING else 0
         if failed >= TRIES_MAX:
-            self._steps.give_up(fx, kept, job.task(0).reason or "its container does not stay up")
+            self._steps.give_up(fx, kept, job.task(0).reason or "its container keeps exiting")
         elif failed >= TRIES_TOLD:
             kept.changed(fx)
         self._steps.arm(kept)
@@ -446,7 +448,7 @@ class SiteController(Part):
             return
         kept.job, kept.probed = 0, ()
         if kept.phase is SitePhase.STARTING:
-            kept.reason = job.task(0).reason if job is not None else "its job is gone"
+            kept.reason = job.task(0).reason if job is not None else "its job no longer exists"
         self._steps.step(fx, kept, SiteStep.ENDED)
         kept.open.clear()
         kept.unseen = False

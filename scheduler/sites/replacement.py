@@ -85,7 +85,9 @@ class SiteReplacement(Part):
             job = self._jobs.get(kept.next_job)
             ended = job is None or job.finished
             failures, why = (
-                (FAILURES_MAX, "it ended") if job is None or ended else (job.task(0).tries, job.task(0).reason)
+                (FAILURES_MAX, "the container exited")
+                if job is None or ended
+                else (job.task(0).tries, job.task(0).reason)
             )
             instances.append(RolloutInstance(kept.next_job, kept.next_runs, ready=False, failures=failures, why=why))
         return next_step(RolloutGoal(kept.wish, 1, 1, proven=kept.wish == kept.runs, served=1), instances)
@@ -94,7 +96,7 @@ class SiteReplacement(Part):
         try:
             kept.next_job = self.submit(fx, kept, kept.site)
         except SchedulerError as error:
-            kept.reason = f"it can't be replaced: {error}"
+            kept.reason = f"cannot replace its container: {error}"
             kept.followed_s = fx.now
             return
         kept.next_runs = kept.wish
@@ -102,7 +104,10 @@ class SiteReplacement(Part):
     def refuse(self, fx: Effects, kept: SiteState, why: str) -> None:
         """A successor does not get well: if it is something else, the site stays what it is."""
         if kept.next_runs != kept.runs:
-            kept.refused, kept.reason = kept.next_runs, f"it stays what it was, for the next one is not well: {why}"
+            kept.refused, kept.reason = (
+                kept.next_runs,
+                f"it stays what it was because the new container is unhealthy: {why}",
+            )
             kept.changed(fx)
         self.give_up(fx, kept)
 

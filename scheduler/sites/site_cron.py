@@ -50,7 +50,7 @@ class SiteCron(Part):
                 wanted = SubmitJob(kept.site.owner, self._job(kept), self._wall.unix_s(fx.now))
                 kept.cron_job = self._jobs.submit(fx, wanted)
             except SchedulerError as error:
-                text = phrase(f"{kept.site.key} could not do its work by the clock", str(error))
+                text = phrase(f"cannot run the cron command of site {kept.site.key}", str(error))
                 fx.tell(Notice(NoticeKind.SCHEDULE_SKIPPED, text, owner=kept.site.owner))
         self.arm(fx, kept.site)
 

@@ -35,7 +35,7 @@ class SiteTable(dict[str, SiteState]):
     def get_kept(self, key: str) -> SiteState:
         kept = self.get(key)
         if kept is None:
-            raise UnknownSite(f"no site {key} at this node")
+            raise UnknownSite(f"Site {key} not found on this node.")
         return kept
 
     def keep(self, kept: SiteState) -> None:
@@ -58,14 +58,21 @@ class SiteTable(dict[str, SiteState]):
 
     def require_room(self, site: Site) -> None:
         if len(self) >= self._config.sites_max:
-            raise Overloaded(f"this node keeps {self._config.sites_max} sites (sites_max); remove some")
+            raise Overloaded(
+                f"This node has reached its limit of {self._config.sites_max} sites (sites_max). "
+                "Remove some sites first."
+            )
         owned = len(self._by_owner.get(site.owner, ()))
         if owned >= self._config.sites_per_owner_max:
-            raise Overloaded(f"{site.owner} has {owned} sites here (sites_per_owner_max); remove some")
+            raise Overloaded(
+                f"User {site.owner} has reached the limit of {owned} sites on this node (sites_per_owner_max). "
+                "Remove some sites first."
+            )
 
     def require_room_to_wake(self, site: Site) -> None:
         up = sum(each.phase in UP for each in self._by_owner.get(site.owner, {}).values())
         if up >= self._config.sites_up_per_owner_max:
             raise Overloaded(
-                f"{site.owner} has {up} sites up here (sites_up_per_owner_max); one of them must sleep before this one"
+                f"User {site.owner} has reached the limit of {up} running sites on this node (sites_up_per_owner_max). "
+                "One must go to sleep before this site can wake."
             )

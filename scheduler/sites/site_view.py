@@ -50,10 +50,10 @@ def _why_not_yet(kept: SiteState, jobs: HomeJobs) -> tuple[str, bool, bool]:
     task = job.task(0)
     if phase_of(task) is Phase.RUNNING:
         port = started_as(job, kept.site)[1]
-        return f"its container runs on {task.node}, nothing answers at port {port} yet", False, False
+        return f"its container is running on {task.node}, but port {port} is not responding yet", False, False
     failed = task.tries - kept.forgiven
     if failed >= TRIES_TOLD and task.reason:
-        return f"its container ended {failed} times, last with: {task.reason}", False, True
+        return f"its container exited {failed} times, most recently with: {task.reason}", False, True
     if job.waiting:
         why = jobs.explain(job.id)
         never = max((each.never for each in why.short), default=0) + sum(count for _, count in why.constraints)

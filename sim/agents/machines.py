@@ -108,7 +108,7 @@ class Machines:
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
         """A container begins on a host: return how long it will run, infinity for ever."""
-        raise AssertionError("a subclass's business")
+        raise AssertionError("subclasses must implement on_task_started")
 
     def on_task_ended(self, host: Host, id_: AllocationId, result: Result) -> None:
         """A container ended."""
@@ -274,7 +274,7 @@ class Machines:
         """What has no end of its own has infinitely much left."""
         if id_ in host.running:
             host.frozen_left_s.setdefault(id_, host.due_s.pop(id_, inf) - self.kernel.now)
-        why = "" if id_ in host.running else "it does not run"
+        why = "" if id_ in host.running else "the container is not running"
         self.kernel.after(0.0, self.post, host, ContainerFrozen(id_, why))
 
     def _thaw(self, host: Host, id_: AllocationId) -> None:

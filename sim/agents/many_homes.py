@@ -294,16 +294,20 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
     """
     nodes = len(setting.cluster) or processors
     if not 1 <= nodes <= NODE_NUMBER_MAX:
-        each = "" if setting.cluster else "every processor is a node, so "
-        raise BadValue("nodes" if setting.cluster else "processors", nodes, f"{each}from 1 to {NODE_NUMBER_MAX}")
+        each = "" if setting.cluster else "Every processor is simulated as a node. "
+        raise BadValue(
+            "nodes" if setting.cluster else "processors",
+            nodes,
+            f"{each}The number of nodes must be between 1 and {NODE_NUMBER_MAX}.",
+        )
     if not 1 <= setting.homes <= nodes:
-        raise BadValue("homes", setting.homes, f"from 1 to the {nodes} nodes")
+        raise BadValue("homes", setting.homes, f"Use a value from 1 to {nodes}, the number of nodes.")
     if not 0 < setting.faster <= FASTER_MAX:
-        raise BadValue("faster", setting.faster, f"above 0, at most {FASTER_MAX:,}")
+        raise BadValue("faster", setting.faster, f"The value must be greater than 0 and at most {FASTER_MAX:,}.")
     if setting.queue_policy not in POLICIES:
-        raise BadValue("policy", setting.queue_policy, f"the agents' queue has {', '.join(POLICIES)}")
+        raise BadValue("policy", setting.queue_policy, f"The agents' queue supports {', '.join(POLICIES)}.")
     if workload.needs and max(workload.needs) > processors:
-        raise BadValue("processors", processors, f"a job asks for {max(workload.needs)}")
+        raise BadValue("processors", processors, f"The largest job requests {max(workload.needs)}.")
     first = min(setting.home_first, nodes - setting.homes + 1)
     run = ManyHomes(workload, replace(setting, nodes=nodes, home_first=first), watch)
     complete = True

@@ -145,7 +145,7 @@ class Checkers:
         record = msgspec.msgpack.decode(change.value, type=RangeRecord)
         row = disk[JOBS].get(str(record.id.job))
         if change.key not in disk[META] and row is not None and _job.decode(row).held:
-            self.report_violation("what is held does not start", f"{node} binds {change.key} of a held job")
+            self.report_violation("what is held does not start", f"{node} assigns {change.key} of a held job")
         self._bound.update((record.id.job, index) for index in NumbersIn(record.indices))
 
     def _job_dropped(self, node: str, key: str, disk: Disk) -> None:
@@ -156,9 +156,11 @@ class Checkers:
         doomed = not rows and bool(record.spec.queueing.after)
         whole = record.cancelled or doomed or len(rows) + size(record.cancelled_tasks) == len(record.spec.indices())
         if not all(row.state.final for row in rows) or not whole:
-            self.report_violation("acknowledged is durable", f"{node} drops job {key}, which has not ended")
+            self.report_violation("acknowledged is durable", f"{node} deletes job {key}, which has not finished")
         if not self._forgets():
-            self.report_violation("acknowledged is durable", f"{node} drops job {key} from a history that is not full")
+            self.report_violation(
+                "acknowledged is durable", f"{node} deletes job {key} although its history is not full"
+            )
 
     def named_alone(self, node: str, change: Put, disk: Disk) -> None:
         """A home that is cut off, and whose name is another's, writes a job: none but its own directory has it."""
@@ -172,13 +174,14 @@ class Checkers:
         name = JobName(node, record.owner, record.spec.name, record.submitted_unix_s)
         if self._named.setdefault(record.id, name) != name:
             self.report_violation(
-                "an id names one job for ever", f"{record.id} is given to {name}, and was to {self._named[record.id]}"
+                "an id names one job for ever",
+                f"ID {record.id} is assigned to {name}, but was already assigned to {self._named[record.id]}",
             )
             self._named[record.id] = name
         schedule, moment = run_of(record.key)
         scheduled = schedule and record.key == run_key(schedule, moment)  # Manual runs may share a second.
         if scheduled and self._runs.setdefault((record.owner, schedule, moment), record.id) != record.id:
-            self.report_violation("one run a moment", f"{node} starts another run of {schedule} for {moment}")
+            self.report_violation("one run a moment", f"{node} starts a second run of {schedule} for {moment}")
         old = disk[JOBS].get(change.key)
         if old is not None and _job.decode(old).cancelled and not _job.decode(change.value).cancelled:
             self.report_violation("acknowledged is durable", f"the cancellation of job {change.key} is undone")
@@ -189,20 +192,27 @@ class Checkers:
         raw = disk[TASKS].get(change.key)
         old = _task.decode(raw) if raw is not None else TaskRecord()
         if old.state.final and old != _late_ends_aside(old, new):
-            self.report_violation("one attempt counts", f"task {change.key} changes after its end, from {old} to {new}")
+            self.report_violation(
+                "one attempt counts", f"task {change.key} changes from {old} to {new} after it has finished"
+            )
         if not old.attempt <= new.attempt <= old.attempt + 1:
             self.report_violation(
-                "one attempt counts", f"attempt of {change.key} goes from {old.attempt} to {new.attempt}"
+                "one attempt counts", f"the attempt number of {change.key} changes from {old.attempt} to {new.attempt}"
             )
         ran = self._results.get(AllocationId(job, index, old.attempt))
         if ran is not None and ran.unfit and new.tries > old.tries and new.reason == ran.describe():
-            self.report_violation("what a node lacks costs no try", f"task {change.key} pays for it: {new}")
+            self.report_violation(
+                "what a node lacks costs no try",
+                f"task {change.key} loses a retry because its node was ineligible: {new}",
+            )
         row = disk[JOBS].get(str(job))
         if new.preempted != old.preempted:
             self._preempted(change.key, old, new, row)
         told_late = new.attempt == FIRST_ATTEMPT and (job, index) in self._bound
         if new.attempt > old.attempt and not told_late and row is not None and _job.decode(row).held:
-            self.report_violation("what is held does not start", f"{node} attempts {change.key} of a held job")
+            self.report_violation(
+                "what is held does not start", f"{node} starts an attempt of task {change.key}, whose job is held"
+            )
         self._newest[(job, index)] = max(new.attempt, self._newest.get((job, index), 0))
         if new.state in (State.SUCCEEDED, State.FAILED):
             self._result_written(AllocationId(job, index, new.attempt), new)
@@ -214,10 +224,11 @@ class Checkers:
             self.report_violation("what is frozen loses nothing", f"task {key} is stopped for a higher tier")
         queueing = _job.decode(row).spec.queueing if row is not None else Queueing()
         if PARTITIONS.get(queueing.partition, 0) == max(PARTITIONS.values()):
-            self.report_violation("only lower tiers give way", f"task {key} of the highest one does")
+            self.report_violation("only lower tiers give way", f"task {key} of the highest tier is preempted")
         if not old.preempted < new.preempted <= PREEMPTED_MAX:
             self.report_violation(
-                "preemptions are bounded", f"those of {key} go from {old.preempted} to {new.preempted}"
+                "preemptions are bounded",
+                f"the preemption count of {key} changes from {old.preempted} to {new.preempted}",
             )
         may_rerun = row is None or _job.decode(row).spec.on_lost is not OnLost.FAIL
         if new.again != may_rerun or new.tries != old.tries:
@@ -227,14 +238,15 @@ class Checkers:
         real = self._results.get(id_)
         if id_ in self._ran and self._ran[id_] != self._named[id_.job]:
             self.report_violation(
-                "nobody sees what is not theirs", f"{self._named[id_.job]} is told what {self._ran[id_]} did as {id_}"
+                "nobody sees what is not theirs",
+                f"{self._named[id_.job]} receives the result of {id_}, which ran for {self._ran[id_]}",
             )
         if id_.attempt != self._newest[(id_.job, id_.index)]:
-            self.report_violation("one attempt counts", f"a result of the outdated attempt {id_} is taken")
+            self.report_violation("one attempt counts", f"the result of the outdated attempt {id_} is accepted")
         unseen = real is None and id_.job in self._gone_back
         if record.state is State.SUCCEEDED and not unseen and (real is None or not real.success):
             self.report_violation(
-                "one attempt counts", f"{id_} is recorded as succeeded, but its container says {real}"
+                "one attempt counts", f"{id_} is recorded as succeeded, but its container's result is {real}"
             )
         if record.state is State.FAILED and real is not None and real.success:
             self.report_violation("one attempt counts", f"{id_} is recorded as failed, but its container succeeded")
@@ -247,7 +259,7 @@ class Checkers:
             if isinstance(item, Admit):
                 self._asking(node, item, disk)
             elif isinstance(item, BindRange) and f"{RANGE}{item.id}" not in disk[META] and not self._was_bound(item):
-                self.report_violation("one attempt counts", f"{node} binds range {item.id} before it is durable")
+                self.report_violation("one attempt counts", f"{node} assigns range {item.id} before it is durable")
             elif isinstance(item, EndedAck):
                 self._taking(node, item, disk)
 
@@ -258,13 +270,14 @@ class Checkers:
     def _asking(self, node: str, item: Admit, disk: Disk) -> None:
         if str(item.job) not in disk[JOBS] and not self._forgets():
             self.report_violation(
-                "acknowledged is durable", f"{node} asks for a place for job {item.job} before it is durable"
+                "acknowledged is durable", f"{node} requests admission for job {item.job} before it is durable"
             )
         for index, attempt in item.tasks:
             raw = disk[TASKS].get(f"{item.job}.{index}")
             if (raw is None and not self._forgets()) or (raw is not None and _task.decode(raw).attempt < attempt):
                 self.report_violation(
-                    "one attempt counts", f"{node} asks for {item.job}.{index}.{attempt} before it is durable"
+                    "one attempt counts",
+                    f"{node} requests admission for {item.job}.{index}.{attempt} before it is durable",
                 )
 
     def _taking(self, node: str, item: EndedAck, disk: Disk) -> None:
@@ -274,7 +287,9 @@ class Checkers:
                 continue
             record = _task.decode(raw)
             if record.attempt == id_.attempt and record.state is State.PENDING and record.node:
-                self.report_violation("acknowledged is durable", f"{node} takes the end of {id_} before it is durable")
+                self.report_violation(
+                    "acknowledged is durable", f"{node} acknowledges the result of {id_} before it is durable"
+                )
 
     def _forgets(self) -> bool:
         return self._world.plan.features.short_history
@@ -287,7 +302,8 @@ class Checkers:
             clashes = epoch % NUMBERS in self.clashed  # real lives are told apart by seconds, not by small counts
             if holder != (node, boot_epoch) and not clashes:
                 self.report_violation(
-                    "no epoch twice", f"{node} (boot {boot_epoch}) leads with epoch {epoch} of {holder}"
+                    "no epoch twice",
+                    f"{node} (boot {boot_epoch}) leads with epoch {epoch}, which {holder} already used",
                 )
 
     # --- ledgers that are lost, or replaced by older ones
@@ -322,13 +338,18 @@ class Checkers:
         if allocation.spec.on_lost is OnLost.SINGLE:
             self._starting_single(id_)
         if self._homes.get(id_.job) != allocation.home:
-            self.report_violation("a home is the only writer of its jobs", f"{id_} was ordered by {allocation.home}")
+            self.report_violation(
+                "a home is the only writer of its jobs",
+                f"{id_} was requested by {allocation.home}, which is not its home",
+            )
         if id_.job in self._named:
             self._ran[id_] = self._named[id_.job]
         if not in_range and str(id_) not in self._world.hosts[node].disk[ALLOCATIONS]:
             self.report_violation("nothing leaks", f"{id_} starts on {node} without a durable allocation")
         if allocation.spec.files == VOLUME and node not in self._world.volumes.values():
-            self.report_violation("nothing moves away from its data", f"{id_} starts on {node}")
+            self.report_violation(
+                "nothing moves away from its data", f"{id_} starts on {node}, which does not have its volume"
+            )
         queueing = allocation.spec.queueing
         met = [self._met(each, id_.index) for each in queueing.after]
         if met and not (any(met) if queueing.after_any else all(met)):
@@ -350,14 +371,18 @@ class Checkers:
         row = self._world.hosts[node].disk[ALLOCATIONS].get(str(id_))
         if row is None or _held.decode(row).frozen_for is None:
             self.report_violation(
-                "nobody stands for nobody", f"{id_} stands still on {node}, and its ledger does not say so"
+                "nobody stands for nobody", f"{id_} is frozen on {node}, but the node's ledger does not record this"
             )
         over = self._world.spec(job)
         if over is not None and _tier(over) <= _tier(spec):
-            self.report_violation("only lower tiers give way", f"{id_} stands still for job {job}")
+            self.report_violation(
+                "only lower tiers give way", f"{id_} is frozen for job {job}, which is not in a higher tier"
+            )
         alone = spec.gang is None and spec.kind is JobKind.BATCH and spec.on_lost is not OnLost.SINGLE
         if not alone or spec.time_limit_s is not None:
-            self.report_violation("what is frozen loses nothing", f"{id_} stands still, though it is none that may")
+            self.report_violation(
+                "what is frozen loses nothing", f"{id_} is frozen although it is not eligible for freezing"
+            )
         self._count(node, id_, Resources(0, spec.request.memory_bytes, spec.request.extra))
 
     def asleep(self, node: str, allocation: Allocation) -> None:
@@ -376,7 +401,8 @@ class Checkers:
         short = shortage(self._load[node], self._world.permitted(node) + WHOLE)
         if short is not None:
             self.report_violation(
-                "a node is the authority", f"{node} runs {short.need} of {short.dimension}, permits {short.free}"
+                "a node is the authority",
+                f"{node} has committed {short.need} of {short.dimension}, but permits only {short.free}",
             )
 
     def _starting_single(self, id_: AllocationId) -> None:
@@ -429,10 +455,10 @@ class Checkers:
     def removing(self, node: str, id_: AllocationId, result: Result | None) -> None:
         """What is left of a container is about to be removed."""
         if result is None:
-            self.report_violation("containers outlive agents", f"{node} removes {id_}, which has not ended")
+            self.report_violation("containers outlive agents", f"{node} removes {id_}, which is still running")
         raw = self._world.hosts[node].disk[ALLOCATIONS].get(str(id_))
         if raw is not None and _held.decode(raw).result is None:
-            self.report_violation("acknowledged is durable", f"{node} removes {id_} whose end is not durable")
+            self.report_violation("acknowledged is durable", f"{node} removes {id_} before its result is durable")
 
     # --- when all is healed, and time was given for a few rounds of gossip
 
@@ -455,7 +481,7 @@ class Checkers:
             for id_, container in host.containers.items():
                 if container.frozen and id_ not in known:
                     self.report_violation(
-                        "nobody stands for nobody", f"{id_} stands still on {host.name}, which does not know"
+                        "nobody stands for nobody", f"{id_} is frozen on {host.name}, but the agent does not track it"
                     )
 
     def _check_gangs(self) -> None:
@@ -480,7 +506,7 @@ class Checkers:
             started |= {rank for rank, raw in rows.items() if raw is not None and _task.decode(raw).state.final}
             if started != members:
                 self.report_violation(
-                    "gangs start whole or not at all", f"of job {job} only the ranks {sorted(started)} run"
+                    "gangs start whole or not at all", f"only ranks {sorted(started)} of job {job} are running"
                 )
 
     def _outdated(self, allocation: Allocation) -> bool:
@@ -545,7 +571,7 @@ class Checkers:
             committed = node.report.committed if node.report is not None else Resources()
             excused = self._world.hosts[node.name].lost or self._orphans(node.name)
             if any(amount for _, amount in committed.items()) and not excused:
-                self.report_violation("nothing leaks", f"{name} sees {node.name} committed to {committed}")
+                self.report_violation("nothing leaks", f"{name} still sees {committed} committed on {node.name}")
         for claim in agent.claims():
             self.report_violation("nothing leaks", f"{name} still claims {claim}")
 
@@ -559,7 +585,7 @@ class Checkers:
         job = self._view(job_id, node)
         if job is None:
             if not self._forgets() or str(job_id) in host.disk[JOBS]:
-                self.report_violation("acknowledged is durable", f"{node} does not know job {job_id} any more")
+                self.report_violation("acknowledged is durable", f"{node} has lost job {job_id}")
             return
         for task in job.tasks:
             name = f"{job_id}.{task.index}.{task.attempt}"
@@ -570,4 +596,4 @@ class Checkers:
             elif self._world.possible(job.spec):
                 self.report_violation("everything ends", f"{name} on {task.node!r} is {task.state}: {task.reason}")
             elif not task.reason:
-                self.report_violation("nothing waits without a reason", f"{name} names none")
+                self.report_violation("nothing waits without a reason", f"{name} is pending without a reason")

@@ -78,7 +78,7 @@ class StandIns:
         world, name = self._world, lost.name
         if world.hosts[name] is not lost or not lost.replaced:
             return
-        world.note(name, "another host stands in for it")
+        world.note(name, "another host takes over this home")
         stand_in = Host(world, name, lost.number, Resources(), lost.labels, lost.skew_s / 2, slow=False)
         stand_in.boot_epoch = lost.boot_epoch
         stand_in.ledger.take_over(lost.ledger)
@@ -93,7 +93,7 @@ class StandIns:
             return
         stand_in = world.hosts[name]
         if stand_in is not host:
-            world.note(name, "its own host is back")
+            world.note(name, "the original host is back")
             stand_in.crash()
             stand_in.replaced = True
             host.boot_epoch = stand_in.boot_epoch

@@ -63,4 +63,4 @@ class GossipMembers:
         if event is not None:
             host.post(event)
         if isinstance(effect, MemberChanged) and event is not None:
-            self._world.note(host.name, f"hears that {effect.member.name} is {effect.new}: {effect.why}")
+            self._world.note(host.name, f"sees {effect.member.name} become {effect.new}: {effect.why}")

@@ -146,7 +146,7 @@ class Host:
     def set_clock(self, ahead_s: float) -> None:
         """Somebody sets the wall clock, right or wrong."""
         if ahead_s != self.ahead_s:
-            self.world.note(self.name, f"its wall clock is {ahead_s:g} s ahead")
+            self.world.note(self.name, f"wall clock is {ahead_s:g} s ahead")
             self.ahead_s = ahead_s
             self._measure()
 
@@ -227,7 +227,7 @@ class Host:
         self.crash()
         lost = self.commits.lose_power(self.disk, self.world.kernel.random("power", self.name, self.boot_epoch))
         if lost:
-            self.world.note(self.name, f"{lost} commits that were not synced are lost")
+            self.world.note(self.name, f"{lost} unsynced commits are lost")
         self.up = False
         self.world.note(self.name, "host dies")
         self.world.set_host(self.name, up=False)
@@ -292,7 +292,7 @@ class Host:
         try:
             outcome = self._handle(self.agent, self.clock(), event)
         except SchedulerError as error:
-            self.world.note(self.name, f"refuses: {error}")
+            self.world.note(self.name, f"rejects a request: {error}")
             return
         self._enqueue(outcome, answer)
 
@@ -434,11 +434,11 @@ class Host:
         rng = self.world.kernel.random("container", str(allocation.id))
         delay_s = rng.uniform(0.01, 0.2)
         if self.images_away:
-            result = Result(error="no node that answers has the image", unfit=True)
+            result = Result(error="no reachable node has the image", unfit=True)
             container.timer = self.world.kernel.after(delay_s, self._end_container, allocation.id, result)
             return
         if self.world.plan.features.failing_starts and rng.random() < 0.1:
-            result = Result(error="the image is not to be had")
+            result = Result(error="the image is unavailable")
             container.timer = self.world.kernel.after(delay_s, self._end_container, allocation.id, result)
         else:
             container.timer = self.world.kernel.after(delay_s, self._run_container, allocation.id)
@@ -452,7 +452,7 @@ class Host:
             container.lease.cancel()
         grace_s = container.allocation.spec.stop_grace_s
         at_s = max(self.world.kernel.now, until_s - self.skew_s) + grace_s
-        container.lease = self.world.kernel.at(at_s, self._end_container, id_, Result(error="its lease has passed"))
+        container.lease = self.world.kernel.at(at_s, self._end_container, id_, Result(error="the lease has expired"))
 
     def _run_container(self, id_: AllocationId) -> None:
         container = self.containers[id_]
@@ -493,11 +493,11 @@ class Host:
         """The kernel stops it, whether the agent that asked lives on or not; one that is asked to end does not stop."""
         container, why = self.containers.get(action.id), ""
         if container is None or not container.running or container.stopping:
-            why = "it does not run"
+            why = "the container is not running"
         elif not container.frozen and fails:
-            why = "it does not stop"
+            why = "the container did not freeze"
         elif not container.frozen:
-            self.world.note(self.name, f"container {action.id} stands still for job {action.job}")
+            self.world.note(self.name, f"container {action.id} is frozen for job {action.job}")
             assert container.timer is not None
             container.timer.cancel()
             container.frozen, container.left_s = True, container.due_s - self.world.kernel.now
@@ -512,7 +512,7 @@ class Host:
 
     def _go_on(self, container: Container) -> None:
         if container.frozen:
-            self.world.note(self.name, f"container {container.allocation.id} goes on")
+            self.world.note(self.name, f"container {container.allocation.id} is thawed")
             container.frozen = False
             self._run_on(container, container.left_s)
             self.world.checks.thawed(self.name, container.allocation)
@@ -522,9 +522,9 @@ class Host:
         container = self.containers.get(allocation.id)
         why = ""
         if container is None or container.result is not None:
-            why = "it does not run"
+            why = "the container is not running"
         elif 4 * allocation.spec.request.memory_bytes < container.allocation.spec.request.memory_bytes:
-            why = "its memory is in use"
+            why = "the memory is in use"
         else:
             if allocation.spec.time_limit_s != container.allocation.spec.time_limit_s and not container.stopping:
                 self._set_time_limit(container, allocation)
@@ -541,7 +541,7 @@ class Host:
         self._run_on(container, left_s)
 
     def _stop_container(self, id_: AllocationId, grace_s: float, why: str) -> None:
-        self.world.note(self.name, f"container {id_} is to stop: {why}")
+        self.world.note(self.name, f"container {id_} is being stopped: {why}")
         container = self.containers.get(id_)
         if container is None:
             result = Result(error="there is no such container")
@@ -561,7 +561,7 @@ class Host:
                 timer.cancel()
         container.running = container.frozen = False
         container.result = result
-        self.world.note(self.name, f"container {id_} ended: {result.error or result.exit_code or result.signal or 0}")
+        self.world.note(self.name, f"container {id_} exited: {result.error or result.exit_code or result.signal or 0}")
         self.world.checks.container_ended(self.name, id_, result)
         if not container.unheard:
             self.post(ContainerEnded(id_, result))

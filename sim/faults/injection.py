@@ -114,7 +114,7 @@ class Strikes:
     def _put_back(self, host: Host, backup: LedgerCopy, whole: bool) -> None:
         """An operator replaces a ledger by an older copy, and starts the agent if the host is up."""
         host.crash()
-        self._world.note(host.name, "its ledger is replaced by an older one")
+        self._world.note(host.name, "ledger is replaced by an older copy")
         host.ledger.put_back(backup, whole=whole)
         host.start()
 
@@ -130,7 +130,7 @@ class Strikes:
 
     def heal(self) -> None:
         """End all trouble: links, cuts, dead hosts, dead agents, cordons, clocks."""
-        self._world.note("world", "all is healed")
+        self._world.note("world", "all faults are healed")
         self._network.heal()
         self._network.set_default(Link())
         for host in self._world.recluses:

@@ -111,7 +111,7 @@ class HostLedger:
     def damage(self, rng: random.Random) -> None:
         """Some rows can't be read any more, and an operator accepts the loss. No agent runs."""
         share = rng.choice((0.02, 0.3, 0.9))
-        self._host.world.note(self._host.name, f"its ledger is damaged: about {share:.0%} of it is lost")
+        self._host.world.note(self._host.name, f"ledger is damaged: about {share:.0%} of its rows are lost")
         tables = self._host.disk.items()
         kept = {table: {key: row for key, row in rows.items() if rng.random() >= share} for table, rows in tables}
         kept[META][MAY_LACK_COMMITS] = b"{}"

@@ -42,7 +42,7 @@ class Shrunk:
 def shrink(broken: WorldResult, runs_max: int = RUNS_MAX) -> Shrunk:
     """Return the least plan found that breaks the first promise that `broken` broke; raises ValueError if none was."""
     if broken.passed:
-        raise ValueError(f"seed {broken.plan.seed} broke no promise: there is nothing to shrink")
+        raise ValueError(f"Cannot shrink seed {broken.plan.seed}: it violated no guarantee.")
     search = _Search(broken, runs_max)
     before = -1
     while search.size() != before:
@@ -163,12 +163,14 @@ def format_shrunk(shrunk: Shrunk) -> str:
 
 def _lines(shrunk: Shrunk) -> Iterator[str]:
     plan = shrunk.result.plan
-    yield f"{shrunk.steps} of {shrunk.steps_before} steps still break '{shrunk.promise}' ({shrunk.runs} worlds tried)"
-    yield f"nodes: {', '.join(plan.nodes)}; homes: {', '.join(plan.homes)}; trouble until {plan.trouble_s:g} s"
+    yield (
+        f"{shrunk.steps} of {shrunk.steps_before} steps still break '{shrunk.promise}' ({shrunk.runs} simulations run)"
+    )
+    yield f"nodes: {', '.join(plan.nodes)}; homes: {', '.join(plan.homes)}; faults until {plan.trouble_s:g} s"
     yield f"features: {', '.join(plan.features.names()) or 'none'}; links: {plan.link}"
     steps = [(step.at_s, describe_step(step, number)) for number, step in _numbered(plan)]
     yield from (f"{at_s:9.3f}  {text}" for at_s, text in sorted(steps))
-    yield "what happened:"
+    yield "trace:"
     yield from _excerpt(shrunk.result, shrunk.promise)
 
 
@@ -181,15 +183,15 @@ def describe_step(step: Step, number: int) -> str:
     if isinstance(step, Fault):
         return f"{step.kind} of {', '.join(step.nodes)} for {step.lasts_s:g} s, at step {step.steps}"
     if step.spec is None:
-        return f"{step.act} the job of wish {step.of}"
+        return f"{step.act} the job of request {step.of}"
     spec = step.spec
-    facts = [f"wish {number}: submit {spec.name} to {step.home}", f"{spec.request.cpu_milli} mCPU"]
+    facts = [f"request {number}: submit {spec.name} to {step.home}", f"{spec.request.cpu_milli} mCPU"]
     facts.append(spec.kind.name.lower())
     if spec.array is not None:
         facts.append(f"array of {len(spec.array)}")
     if spec.gang is not None:
         facts.append(f"gang of {spec.gang.nodes}")
-    facts += [f"after {kind.name.lower()} of wish {of}" for kind, of in step.after]
+    facts += [f"after {kind.name.lower()} of request {of}" for kind, of in step.after]
     return ", ".join(facts)
 
 
@@ -199,6 +201,6 @@ def _excerpt(result: WorldResult, promise: str) -> Iterator[str]:
     lines = [line for line in result.trace if float(line.split(maxsplit=1)[0]) <= first.at_s]
     left_out = len(lines) - TRACE_SHOWN
     if left_out > 0:
-        lines[TRACE_SHOWN // 2 : -TRACE_SHOWN // 2] = [f"           ... {left_out} lines left out ..."]
+        lines[TRACE_SHOWN // 2 : -TRACE_SHOWN // 2] = [f"           ... {left_out} lines omitted ..."]
     yield from lines
     yield f"{first}"

@@ -46,7 +46,7 @@ class Workers:
     def start(self, work: TaskRange) -> None:
         range_ = self.ranges[work.id] = _Range(work, deque(work.indices()), self._kernel.now + RANGE_S, work.slots)
         if self._host.images_away:
-            range_.cause, range_.until_s = "no node that answers has the image", 0.0
+            range_.cause, range_.until_s = "no reachable node has the image", 0.0
         for _ in range(work.slots):
             self._next(range_)
         self._kernel.after(LOOK_S, self._look, range_, self._host.boot_epoch)

@@ -193,7 +193,9 @@ class World:
         stop = self.kernel.events_run + EVENTS_MAX
         self.kernel.run_until(end_s, until=lambda: self.kernel.events_run >= stop)
         if self.kernel.now < end_s:
-            raise RuntimeError(f"{EVENTS_MAX} events without an end by {self.kernel.now:.3f} s: a storm")
+            raise RuntimeError(
+                f"Event storm: {EVENTS_MAX} events ran, and the simulation only reached {self.kernel.now:.3f} s."
+            )
 
     def _run_calm(self) -> None:
         """Until everything ended, and a little longer for the last words; but not for ever."""
@@ -343,7 +345,7 @@ class World:
                     host.ask(CancelJob(job.id, host.unix()), lambda _: None)
 
     def _cancelled(self, job: int) -> None:
-        self.note("world", f"the end of job {job} is acknowledged")
+        self.note("world", f"the cancellation of job {job} is acknowledged")
         self.checks.cancelled[job] = None
 
     def figures(self) -> dict[str, int]:
@@ -405,7 +407,7 @@ def _lines(result: WorldResult) -> Iterator[str]:
     plan = result.plan
     yield f"seed {plan.seed}: {len(plan.nodes)} nodes, {len(plan.homes)} homes; {', '.join(plan.features.names())}"
     yield ", ".join(f"{value} {name}" for name, value in result.figures.items())
-    yield "every promise was kept" if result.passed else f"{len(result.violations)} promises were broken:"
+    yield "all guarantees held" if result.passed else f"{len(result.violations)} guarantee violations:"
     yield from (f"  {violation}" for violation in result.violations[:20])
     if not result.passed:
-        yield f"to see it again: {result.command}"
+        yield f"to reproduce: {result.command}"

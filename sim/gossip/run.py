@@ -222,11 +222,11 @@ def run_gossip(
     Errors: ValueError naming the argument; InvalidConfig.
     """
     if not 2 <= nodes <= 5000:
-        raise ValueError(f"nodes: {nodes!r} is not valid; give 2 to 5000")
+        raise ValueError(f"nodes: {nodes!r} is not valid. Use a value from 2 to 5000.")
     if rules not in RULES:
-        raise ValueError(f"rules: {rules!r} is not known; give one of {', '.join(RULES)}")
+        raise ValueError(f"rules: {rules!r} is not valid. Use one of {', '.join(RULES)}.")
     if not 0 <= starved < nodes:
-        raise ValueError(f"starved: {starved!r} is not valid; give 0 to {nodes - 1}")
+        raise ValueError(f"starved: {starved!r} is not valid. Use a value from 0 to {nodes - 1}.")
     kernel = Kernel(seed)
     network = Network(kernel, Link(delay_min_s=min(0.0002, delay_max_s), delay_max_s=delay_max_s, loss=loss))
     chosen = config or (GossipConfig() if rules == "fofoca" else GossipConfig.memberlist_like())
@@ -319,14 +319,14 @@ def format_report(report: GossipReport) -> str:
     lines = [
         f"{report.nodes} nodes, seed {report.seed}, rules {report.rules}, {report.duration_s:g} virtual seconds, "
         f"loss {report.loss:.0%}, delay up to {report.delay_max_s * 1000:g} ms, {report.starved} starved",
-        f"rest          {report.rest_bytes_s:7.0f} B/s and {report.rest_packets_s:.2f} packets/s a node "
-        f"(headers included); whole run {report.run_bytes_s:.0f} B/s",
+        f"idle          {report.rest_bytes_s:7.0f} B/s and {report.rest_packets_s:.2f} packets/s per node (headers "
+        f"included); whole run {report.run_bytes_s:.0f} B/s",
     ]
     spreads = (("update", report.update), ("agent down", report.agent_down), ("host failed", report.host_failed))
     for label, spread in spreads:
         lines.append(
-            f"{label:13s} {spread.events:3d} events; a node knew after {spread.each_p50_s:.3f} s (p50), "
-            f"{spread.each_p99_s:.3f} s (p99); the last one after {spread.last_p50_s:.3f} s (p50), "
+            f"{label:13s} {spread.events:3d} events; seen by a node after {spread.each_p50_s:.3f} s (p50), "
+            f"{spread.each_p99_s:.3f} s (p99); by all nodes after {spread.last_p50_s:.3f} s (p50), "
             f"{spread.last_p99_s:.3f} s (p99); missed {spread.missed}"
         )
     lines.append(
@@ -335,7 +335,7 @@ def format_report(report: GossipReport) -> str:
         f"{report.suspicions} suspicions, {report.refutations} refutations"
     )
     if report.partition_s:
-        healed = f"whole again after {report.healed_s:.2f} s" if report.healed_s >= 0 else "did not heal in 300 s"
-        lines.append(f"partition     in halves for {report.partition_s:g} s: {healed}")
+        healed = f"converged after {report.healed_s:.2f} s" if report.healed_s >= 0 else "did not converge within 300 s"
+        lines.append(f"partition     split in half for {report.partition_s:g} s: {healed}")
     lines.append(f"tables        {'all equal' if report.agreed else 'differ'} at the end; {report.events_run} events")
     return "\n".join(lines)

@@ -39,7 +39,7 @@ TYPES_MAX = 1000
 CORES_MAX = 4096
 """As many as a node may plausibly have."""
 MIB = 1 << 20
-NAMES = "expected up to 63 of the letters A to Z, digits, '.', '_' and '-', beginning with a letter or digit"
+NAMES = "use up to 63 ASCII letters, digits, '.', '_' or '-', starting with a letter or digit"
 _CPU = re.compile(r"(\d+(?:\.\d+)?)(m?)")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([KMGTP]?)i?B?", re.IGNORECASE)
 
@@ -63,14 +63,14 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def cpu_milli(self) -> int:
         match = _CPU.fullmatch(str(self.cpu))
         if match is None:
-            raise ValueError(f"cpu: {self.cpu!r} is not valid; cores such as 64, 1.5 or 250m")
+            raise ValueError(f"cpu: {self.cpu!r} is not valid. Use a number of cores, such as 64, 1.5 or 250m.")
         return int(Fraction(match[1]) * (1 if match[2] else 1000))
 
     @property
     def memory_bytes(self) -> int:
         match = _SIZE.fullmatch(str(self.memory))
         if match is None:
-            raise ValueError(f"memory: {self.memory!r} is not valid; bytes, or a size such as 256G")
+            raise ValueError(f"memory: {self.memory!r} is not valid. Use a number of bytes or a size such as 256G.")
         return int(Fraction(match[1]) * 1024 ** " KMGTP".index(match[2].upper() or " "))
 
     def specs(self, count: int | None = None) -> list[NodeSpec]:
@@ -119,7 +119,7 @@ def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
     """
     text = read_text(path, COPY_BYTES_MAX)
     if not text.strip():
-        raise BadTrace(str(path), "is empty; each kind of node begins with [[node]]")
+        raise BadTrace(str(path), "the file is empty; define each node type in a [[node]] table")
     if text.lstrip().startswith("{"):
         return to_cluster(parse_live(text, path))
     types: list[NodeType] = []
@@ -128,11 +128,11 @@ def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
             types.append(_node_type(entry, {each.name for each in types}))
     except msgspec.ValidationError as error:
         why = ": ".join(field_fault(error))
-        raise BadTrace(str(path), f"{why}; each kind of node begins with [[node]]") from None
+        raise BadTrace(str(path), f"{why}; define each node type in a [[node]] table") from None
     except ValueError as error:
         raise BadTrace(str(path), str(error)) from None
     if not 1 <= sum(each.count for each in types) <= NODES_MAX:
-        raise BadTrace(str(path), f"count: all nodes together must be from 1 to {NODES_MAX}")
+        raise BadTrace(str(path), f"count: the total number of nodes must be between 1 and {NODES_MAX}")
     if said is not None:
         tell_doubts(types, said)
     return Cluster(tuple(types))
@@ -145,7 +145,7 @@ def to_cluster(live: Live) -> Cluster:
         if live.states.get(node.node) == "alive" and node.report is not None:
             kinds.setdefault((node.report.allocatable, node.report.labels), []).append(node.node)
     if not kinds:
-        raise BadValue("snapshot", "no node that is alive", "at least one")
+        raise BadValue("snapshot", "a cluster without live nodes", "At least one node must be alive.")
     return Cluster(
         tuple(
             NodeType(
@@ -172,7 +172,9 @@ def _node_type(entry: dict[str, object], taken: set[str]) -> NodeType:
     except ValueError as error:
         raise ValueError(f"node {name}: {error}") from None
     if least <= 0 or node.name in taken:
-        raise ValueError(f"node {node.name}: {'is there twice' if least > 0 else 'has no CPU or no memory'}")
+        raise ValueError(
+            f"node {node.name}: {'the name is defined twice' if least > 0 else 'cpu and memory must be greater than 0'}"
+        )
     return node
 
 
@@ -185,9 +187,15 @@ def tell_doubts(types: Iterable[NodeType], said: Findings) -> None:
     """Say which amounts no node has: mostly their unit is missing."""
     for each in types:
         if each.memory_bytes < MIB:
-            said.assume(f"node {each.name}: memory: {each.memory_bytes} bytes is no memory of a node; is 256G meant?")
+            said.assume(
+                f"node {each.name}: memory: {each.memory_bytes} bytes is implausibly small (did you omit a unit, as in "
+                "256G?)"
+            )
         if each.cpu_milli > CORES_MAX * 1000:
-            said.assume(f"node {each.name}: cpu: {each.cpu_milli // 1000} cores are no node's; is 64000m meant?")
+            said.assume(
+                f"node {each.name}: cpu: {each.cpu_milli // 1000} cores is implausibly large (did you mean millicores, "
+                "as in 64000m?)"
+            )
 
 
 def parse_node_type(text: str) -> NodeType:
@@ -197,14 +205,14 @@ def parse_node_type(text: str) -> NodeType:
     for pair in filter(None, rest.split(",")):
         key, equals, value = pair.partition("=")
         if not equals:
-            raise ValueError(f"{pair!r} is not valid; KEY=VALUE")
+            raise ValueError(f"{pair!r} is not valid. Use KEY=VALUE.")
         fields[key] = value
     try:
         node = msgspec.convert(fields, NodeType, strict=False)
     except msgspec.ValidationError as error:
         raise ValueError(_fault(error)) from None
     if min(node.cpu_milli, node.memory_bytes) <= 0:
-        raise ValueError("cpu and memory: must be more than 0")
+        raise ValueError("cpu and memory must be greater than 0.")
     return node
 
 
@@ -226,7 +234,11 @@ def format_snapshot(nodes: Iterable[Mapping[str, Any]]) -> tuple[str, list[str]]
         firsts.setdefault(kind, node["name"])
         counts[kind] += 1
     if not 1 <= len(counts) <= TYPES_MAX:
-        raise BadValue("nodes", f"{len(counts)} kinds of nodes that are alive", f"from 1 to {TYPES_MAX}")
+        raise BadValue(
+            "nodes",
+            f"a cluster with {len(counts)} types of live nodes",
+            f"A cluster file must have 1 to {TYPES_MAX} node types.",
+        )
     types = [
         NodeType(name=firsts[kind], cpu=f"{kind[0]}m", memory=kind[1], count=count, labels=dict(kind[2]))
         for kind, count in counts.items()

@@ -66,7 +66,7 @@ def decode_page(body: bytes) -> NodeSnapshot:
     try:
         return _decode_page(body)
     except msgspec.DecodeError as error:
-        raise BadValue("snapshot", error, "an answer of this version of fofoca") from None
+        raise BadValue("snapshot", error, "The node must run the same version of Fofoca as this command.") from None
 
 
 def joined(pages: list[NodeSnapshot]) -> NodeSnapshot:
@@ -94,13 +94,15 @@ def parse_live(text: str, path: str | Path) -> Live:
         check_json_depth(text)
         live = _decode_live(text)
     except (msgspec.DecodeError, BadText) as error:
-        raise BadTrace(str(path), f"is no snapshot of `fofoca sim snapshot`: {error}") from None
+        raise BadTrace(str(path), f"the file was not written by `fofoca sim snapshot`: {error}") from None
     if live.fofoca_snapshot != FORMAT:
-        raise BadTrace(str(path), f"is of format {live.fofoca_snapshot}; this version reads {FORMAT}")
+        raise BadTrace(
+            str(path), f"the snapshot has format {live.fofoca_snapshot}, but this version reads only format {FORMAT}"
+        )
     names = [node.node for node in live.nodes]
     if len(set(names)) < len(names):
-        raise BadTrace(str(path), "has a node twice")
+        raise BadTrace(str(path), "the snapshot contains a duplicate node")
     for node in live.nodes:
         if node.report is None or node.rules is None:
-            raise BadTrace(str(path), f"node {node.node}: has no report")
+            raise BadTrace(str(path), f"node {node.node} has no report")
     return live

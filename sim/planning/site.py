@@ -53,12 +53,12 @@ def changes_of(source: BatchTrace, cluster: Cluster, settings: Settings) -> Iter
     largest = sorted(cluster.types, key=lambda each: -each.cpu_milli * each.count)[:MORE_TYPES_MAX]
     for kind in largest:
         types = tuple(each.with_count(each.count + 1) if each is kind else each for each in cluster.types)
-        question = f"What if there were one node more like {kind.name}?"
+        question = f"What if there were one more node like {kind.name}?"
         yield Change(f"1 more {kind.name}", question, Cluster(types), with_further_nodes(settings, Cluster(types)))
     yield from _third_down(source, now)
     yield from _limited(source, now)
     yield from _preempting(now)
-    question = "What if not only the first in the queue had a reservation, but the first 20?"
+    question = "What if the first 20 jobs in the queue had reservations, instead of only the first?"
     yield now._replace(name="conservative", question=question, queue_policy="conservative")
 
 
@@ -93,7 +93,7 @@ def _limited(source: BatchTrace, now: Change) -> Iterator[Change]:
         if isinstance(value, User):
             cores = min(value.cpu_milli_max or inf, most * 1000)
             limits[name] = msgspec.structs.replace(value, cpu_milli_max=int(cores))
-    question = f"What if no user had more than {most:,} processors at once?"
+    question = f"What if each user were limited to {most:,} processors at a time?"
     yield now._replace(name=f"{most} a user", question=question, settings=list(limits.items()))
 
 
@@ -104,9 +104,9 @@ def _preempting(now: Change) -> Iterator[Change]:
         return
     others = [(name, value) for name, value in now.settings if not isinstance(value, Preemption)]
     if any(isinstance(value, Preemption) and value.mode is not PreemptMode.OFF for _, value in now.settings):
-        yield now._replace(name="no preemption", question="What if nobody were preempted?", settings=others)
+        yield now._replace(name="no preemption", question="What if preemption were disabled?", settings=others)
         return
-    question = f"What if jobs of partition {tiers[max(tiers)]} took the place of those in lower tiers?"
+    question = f"What if jobs in partition {tiers[max(tiers)]} preempted jobs in lower tiers?"
     rule = ("preemption/default", Preemption(mode=PreemptMode.REQUEUE))
     yield now._replace(name="preemption", question=question, settings=[*others, rule])
 

@@ -56,12 +56,14 @@ def size(
     `tell` hears of every trial as it ends. Raises BadValue when no size meets the targets.
     """
     if not 0 < confidence <= 1:
-        raise BadValue("confidence", confidence, "above 0, at most 1")
+        raise BadValue("confidence", confidence, "The value must be greater than 0 and at most 1.")
     search = _Search(judge, types, targets, confidence, tell)
     singles = [search.fewest(place, start) for place in range(len(types))]
     good = [fleet for fleet in singles if fleet is not None]
     if not good:
-        raise BadValue("target", ",".join(each.text for each in targets), "no number of nodes up to a million meets it")
+        raise BadValue(
+            "target", ",".join(each.text for each in targets), "No cluster of up to a million nodes meets this target."
+        )
     best = min(good, key=search.cost)
     if len(types) > 1 and any(each.price for each in types):
         best = search.mix(best)

@@ -33,7 +33,7 @@ def grid(axes: Mapping[str, Sequence[Any]]) -> list[Parameters]:
     for values in axes.values():
         count *= len(values)
     if not 1 <= count <= RUNS_MAX:
-        raise BadValue("grid", f"{count} runs", f"from 1 to {RUNS_MAX}")
+        raise BadValue("grid", f"a grid of {count} runs", f"A sweep must have 1 to {RUNS_MAX} runs.")
     return [dict(zip(axes, values, strict=True)) for values in product(*axes.values())]
 
 
@@ -48,14 +48,16 @@ def read_results(path: str | Path) -> dict[str, Mapping[str, Any]]:
     except FileNotFoundError:
         return kept
     except (OSError, UnicodeDecodeError) as error:
-        raise BadTrace(str(path), f"cannot be read: {error}") from None
+        raise BadTrace(str(path), f"cannot read the file: {error}") from None
     for number, line in enumerate(lines, 1):
         try:
             entry = parse_json(line)
             kept[key(entry["run"])] = entry["figures"]
         except (BadText, TypeError, KeyError):
             if number < len(lines) or len(lines) == 1:
-                raise BadTrace(str(path), "is no line of a sweep; name another file", number) from None
+                raise BadTrace(
+                    str(path), "the line is not a sweep result; choose another output file", number
+                ) from None
     return kept
 
 

@@ -18,7 +18,7 @@ _OPERATORS: dict[str, Callable[[float, float], bool]] = {
     "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
 }  # fmt: skip
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "%": 0.01}
-EXPECTED = "FIGURE, one of < <= > >=, and a number, such as p95_wait<10m or utilisation>60%"
+EXPECTED = "Use a metric name, one of < <= > >=, and a number, such as p95_wait<10m or utilisation>60%."
 
 
 class Target(NamedTuple):
@@ -40,7 +40,7 @@ def parse_target(text: str, figures: Collection[str]) -> Target:
     figure = name if name in figures else f"{name}_s"
     if figure not in figures:
         known = ", ".join(sorted(each.removesuffix("_s") for each in figures))
-        raise BadValue("target", repr(text), f"no figure {name}; there are {known}")
+        raise BadValue("target", repr(text), f"There is no metric {name!r}. Use one of {known}.")
     if unit and unit != "%" and not figure.endswith("_s"):
-        raise BadValue("target", repr(text), f"{name} is no time")
+        raise BadValue("target", repr(text), f"The metric {name} is not a duration, so it cannot have a time unit.")
     return Target(figure, relation, float(number) * _UNITS.get(unit or "", 1.0), text.replace(" ", ""))

@@ -130,7 +130,7 @@ def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: W
     """Return both futures; raises BadValue for what can't be tried. `watch(virtual time, horizon)` ends it by False."""
     check(live, changes)
     if not 60 <= horizon_s <= 366 * 86_400:
-        raise BadValue("horizon", horizon_s, "seconds, from a minute to a year")
+        raise BadValue("horizon", horizon_s, "Use a number of seconds between one minute and one year.")
     now, then = _Copy(live, Changes(), horizon_s), _Copy(live, changes, horizon_s)
     complete = [copy.run(watch) for copy in (now, then)]
     until_s = max(now.kernel.now, then.kernel.now)
@@ -146,35 +146,39 @@ def assumed(live: Live, changes: Changes) -> Iterator[str]:
     unlimited = sum(spec.time_limit_s is None for spec in batch)
     if batch:
         without = (
-            f"; {unlimited} of {len(batch)} jobs have none and run as long as nodes plan them" if unlimited else ""
+            f"; {unlimited} of {len(batch)} jobs have no limit and run for the nodes' default estimate"
+            if unlimited
+            else ""
         )
-        yield f"batch tasks run as long as their time limits say{without}"
+        yield f"batch tasks run until their time limits{without}"
     owners = {job.record.owner for _, job in live.jobs()} | {user for node in live.nodes for _, user, _ in node.charges}
     if changes.jobs:
-        known = "" if changes.owner in owners else ", a newcomer: who has used nothing comes before those who have"
-        yield f"the new jobs are those of {changes.owner!r}{known}"
+        known = "" if changes.owner in owners else ", a new user who ranks ahead of users with past usage"
+        yield f"the new jobs belong to {changes.owner!r}{known}"
 
 
 def check(live: Live, changes: Changes) -> None:
     """Raise BadValue for a change that makes no sense on this cluster."""
     known = [node.node for node in live.nodes]
     if not known:
-        raise BadValue("snapshot", "no node", "a cluster with at least one node that answers")
+        raise BadValue("snapshot", "a cluster without nodes", "The snapshot must contain at least one reachable node.")
     for option, names in (("drain", changes.drain), ("remove", changes.remove)):
         for name in names:
             if name not in known:
-                raise BadValue(option, name, f"one of {', '.join(sorted(known)[:20])}")
+                raise BadValue(option, name, f"Use one of {', '.join(sorted(known)[:20])}.")
     both = set(changes.drain) & set(changes.remove)
     if both:
-        raise BadValue("drain", min(both), "a node that is not removed as well")
+        raise BadValue("drain", min(both), "A node cannot be both drained and removed.")
     for name, ratio in (("cpu ratio", changes.cpu_ratio), ("memory ratio", changes.memory_ratio)):
         if ratio is not None and not 0.001 <= ratio <= 100:
-            raise BadValue(name, ratio, "from 0.001 to 100")
+            raise BadValue(name, ratio, "Use a value from 0.001 to 100.")
     added = sum(each.number for each in changes.add)
     if added + len(known) > NODE_NUMBER_MAX:
-        raise BadValue("add", added, f"at most {NODE_NUMBER_MAX} nodes in all; there are {len(known)}")
+        raise BadValue(
+            "add", added, f"A cluster can have at most {NODE_NUMBER_MAX} nodes, and this one already has {len(known)}."
+        )
     if len(changes.jobs) > NEW_JOBS_MAX:
-        raise BadValue("job", f"{len(changes.jobs)} jobs", f"at most {NEW_JOBS_MAX}")
+        raise BadValue("job", f"a list of {len(changes.jobs)} jobs", f"Add at most {NEW_JOBS_MAX} jobs.")
 
 
 class _Copy(Machines):
@@ -337,7 +341,9 @@ class _Copy(Machines):
         if not self._changes.jobs:
             return
         if home is None:
-            raise BadValue("remove", ", ".join(self._changes.remove), "a node has to be left")
+            raise BadValue(
+                "remove", ", ".join(self._changes.remove), "At least one node must remain to accept the new jobs."
+            )
         self.listen(home)
         for spec in self._changes.jobs:
             try:

@@ -48,7 +48,7 @@ TOLD_S = 300.0
 """How often it is told who used how much: within this time, no share of a week changes notably."""
 HOME = "home"
 PLANNER = "planner"
-TOO_LARGE = "more than the nodes have"
+TOO_LARGE = "request exceeds the capacity of the nodes"
 NOBODY: tuple[int, ...] = ()
 
 
@@ -191,7 +191,7 @@ class AgentsQueue:
     def _read(self, now_s: float, need: int, estimate_s: float, details: Details) -> _Asked | str:
         spec, owner, settings = self._shapes.job(need, estimate_s, details), details.user, self._policy.settings
         if spec is None:
-            return f"more than the nodes of partition {details.partition} have" if details.partition else TOO_LARGE
+            return f"request exceeds the capacity of partition {details.partition}" if details.partition else TOO_LARGE
         try:
             spec = self._policy.apply(owner, spec, self._policy.wall.unix_s(now_s))
         except InvalidSpec as error:
@@ -377,7 +377,9 @@ def _policy_of(rules: Rules, config: SchedulerConfig) -> JobPolicy:
     policy.wall.sync(0.0, rules.begin_unix_s)
     entries = [SettingEntry(name, 1, 1, each) for name, each in rules.settings]
     if len(policy.settings.merge(entries, rules.begin_unix_s)) < len(entries):
-        raise BadValue("settings", f"{len(entries)} entries", "those that a cluster takes, each once")
+        raise BadValue(
+            "settings", f"{len(entries)} entries", "Each setting must be valid for a cluster and appear only once."
+        )
     return policy
 
 

@@ -110,7 +110,7 @@ class Releases:
             total += part
             if total >= amount:
                 return time_s, total
-        raise AssertionError("a block's sum is not the sum of its amounts")
+        raise AssertionError("a block's cached sum does not match its amounts")
 
     def items(self) -> Iterator[tuple[float, int]]:
         """Yield (time, amount) in order of time."""

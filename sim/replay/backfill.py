@@ -349,7 +349,7 @@ class Conservative:
 
 def check_need(need: int, processors: int) -> None:
     if not 1 <= need <= processors:
-        raise NeverFits(f"processors: {need} is not valid; the pool has {processors}")
+        raise NeverFits(f"processors: {need} is not valid. Use a value from 1 to {processors}, the size of the pool.")
 
 
 PLANNERS: dict[str, Callable[[int], Planner]] = {

@@ -47,7 +47,11 @@ def replay_failing(
     """Play the workload as `replay_jobs` does, while processors fail; a job that finds no room again has no start."""
     check_workload(workload, processors, policy)
     if policy not in PLANNERS:
-        raise BadValue("policy", policy, f"with failures one of {', '.join(PLANNERS)}; agents have them with --homes")
+        raise BadValue(
+            "policy",
+            policy,
+            f"With failures, use one of {', '.join(PLANNERS)}. To simulate failures with real agents, use --homes.",
+        )
     run = _Run(workload, processors, outages, policy, clairvoyant)
     complete = run.play(watch or (lambda _done, _now: True))
     name = f"{policy}, {run.failures} failure{'s'[: run.failures != 1]}"
@@ -134,7 +138,7 @@ class _Run:
 
     def _clear_next(self) -> None:
         """Planners give away what is due to come free at this moment, before they hear that it has."""
-        assert self._next_end_s() == self.now_s or self._due, "a planner gave away what is in use"
+        assert self._next_end_s() == self.now_s or self._due, "a planner assigned processors that are in use"
         job = heappop(self._ends)[2]
         self._due.append(job)
         self._vacate(job)

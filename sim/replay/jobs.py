@@ -84,13 +84,18 @@ def check_workload(workload: Workload, processors: int, policy: str) -> None:
     """Raise BadValue for an unknown policy or a pool too small for a job."""
     check_policy(policy)
     if workload.needs and not 1 <= min(workload.needs) <= max(workload.needs) <= processors:
-        raise BadValue("processors", processors, f"a job asks for {max(workload.needs)}, and every job for at least 1")
+        raise BadValue(
+            "processors",
+            processors,
+            f"The largest job requests {max(workload.needs)}. Every job must request at least 1 processor and fit in "
+            "the pool.",
+        )
 
 
 def check_policy(policy: str) -> None:
     """Raise BadValue unless there is a planner of that name."""
     if policy not in (*PLANNERS, AGENTS):
-        raise BadValue("policy", policy, f"one of {', '.join((*PLANNERS, AGENTS))}")
+        raise BadValue("policy", policy, f"Use one of {', '.join((*PLANNERS, AGENTS))}.")
 
 
 def _play(

@@ -36,9 +36,11 @@ def by_rate(
 ) -> list[Outage]:
     """Return all outages that begin before `until_s`, in order; raises BadValue."""
     if mean_up_s <= 0 or mean_down_s <= 0:
-        raise BadValue("failures", f"{mean_up_s:g},{mean_down_s:g}", "mean times above 0")
+        raise BadValue("failures", f"{mean_up_s:g},{mean_down_s:g}", "Both mean times must be greater than 0.")
     if nodes * (until_s - from_s) / (mean_up_s + mean_down_s) > OUTAGES_MAX:
-        raise BadValue("failures", f"{mean_up_s:g} s", f"so seldom that there are at most {OUTAGES_MAX} failures")
+        raise BadValue(
+            "failures", f"{mean_up_s:g} s", f"Use a longer interval, so that there are at most {OUTAGES_MAX} failures."
+        )
     outages = []
     for node in range(nodes):
         rng = random.Random(f"outages {seed} {node}")
@@ -69,9 +71,9 @@ def parse_rate(text: str) -> tuple[float, float]:
         try:
             seconds[name] = float(value[:-1] if unit else value) * (unit or 1.0)
         except ValueError:
-            raise BadValue("failures", repr(text), "every=TIME,repair=TIME, such as every=30d,repair=2h") from None
+            raise BadValue("failures", repr(text), "Use every=TIME,repair=TIME, such as every=30d,repair=2h.") from None
     if len(seconds) != 2 or min(seconds.values()) <= 0:
-        raise BadValue("failures", repr(text), "every=TIME,repair=TIME, such as every=30d,repair=2h")
+        raise BadValue("failures", repr(text), "Use every=TIME,repair=TIME, such as every=30d,repair=2h.")
     return seconds["every"], seconds["repair"]
 
 
@@ -94,9 +96,9 @@ def read_outages(path: str | Path, names: Sequence[str], said: Findings | None =
 def _outage(row: tuple[str, str, str], places: dict[str, int], said: Findings) -> Outage:
     node, down, up = row
     if node.strip() not in places:
-        raise ValueError(f"no node {node.strip()!r} in the cluster")
+        raise ValueError(f"the cluster has no node {node.strip()!r}")
     down_s = said.time_s(down)
     up_s = said.time_s(up) if up.strip() else inf
     if not up_s > down_s:
-        raise ValueError(f"it would be up at {up_s:g} s, before it is down at {down_s:g} s")
+        raise ValueError(f"up_s ({up_s:g} s) must be later than down_s ({down_s:g} s)")
     return Outage(places[node.strip()], down_s, up_s)

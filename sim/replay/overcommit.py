@@ -148,7 +148,7 @@ def check_ratios(ratios: Ratios) -> Ratios:
     """Return them; BadValue."""
     for name, ratio in zip(ratios._fields, ratios, strict=True):
         if isinstance(ratio, float | int) and not 0 < ratio <= RATIO_MAX:
-            raise BadValue(f"{name} ratio", ratio, f"above 0, at most {RATIO_MAX:g}")
+            raise BadValue(f"{name} ratio", ratio, f"The ratio must be greater than 0 and at most {RATIO_MAX:g}.")
     return ratios
 
 
@@ -453,7 +453,7 @@ class _Run:
                 for task in self.on_node[node].values()
             )
             chosen = choose_victim(burdens)
-            assert chosen is not None, "somebody is there, and all may leave"
+            assert chosen is not None, "the node has tasks, and all of them are evictable"
             victim = self.on_node[node][chosen.key]  # type: ignore[index]
             self.evicted += 1
             self._take_off(victim)

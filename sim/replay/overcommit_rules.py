@@ -29,7 +29,9 @@ YOUNG = 6
 MIB = 1 << 20
 AUTO = "auto"
 MEMORY_PERMILLE_MAX = 10_000
-EXPECTED = "a ratio up to 100, auto, 5sigma, p99, or two of these with + for the greater"
+EXPECTED = (
+    "Use a ratio up to 100, auto, or a rule such as 5sigma or p99. Join two rules with + to use the higher prediction."
+)
 _WORD = re.compile(r"(\d+(?:\.\d+)?)sigma|p(\d+(?:\.\d+)?)", re.ASCII)
 
 Amount = float | str

@@ -144,7 +144,7 @@ class Gradient(BestFit):
                 unusable = self.mix.measure(cpu_milli, devices)
                 if best is None or unusable < best[0]:
                     best = (unusable, [place])
-        assert best is not None, "the demand fits"
+        assert best is not None, "the demand must fit on the node"
         return best
 
 
@@ -183,7 +183,7 @@ POLICIES: dict[str, Maker] = {
 
 def check_policy(name: str) -> None:
     if name not in POLICIES:
-        raise BadValue("policy", name, f"one of {', '.join(POLICIES)}")
+        raise BadValue("policy", name, f"Use one of {', '.join(POLICIES)}.")
 
 
 def make_policy(name: str, nodes: list[Node], demands: list[Demand]) -> Policy:

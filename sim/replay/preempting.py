@@ -100,7 +100,7 @@ class PreemptionAtOnce(PreemptionPlanner):
 
     def _victims(self, name: str, amount: Resources, leaving: Mapping[int, None]) -> list[int] | None:
         node = self._view.get(name)
-        assert node is not None, "only nodes of the view are chosen"
+        assert node is not None, "the planner only chooses nodes that are in the view"
         jobs = [each.job for each in sorted(self._ready.get(name, ()))]
         gone = [job for job in jobs if job in leaving]
 

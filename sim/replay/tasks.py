@@ -104,12 +104,18 @@ class Outcome(NamedTuple):
 def inflate(pods: Sequence[Demand], specs: Sequence[NodeSpec], percent: float, seed: int) -> list[Demand]:
     """Return the arrivals: the pods in random order, some left out or drawn again until they ask for that share."""
     if not 0 < percent <= ARRIVALS_PERCENT_MAX:
-        raise BadValue("arrivals", percent, f"above 0, at most {ARRIVALS_PERCENT_MAX} per cent")
+        raise BadValue(
+            "arrivals", percent, f"The percentage must be greater than 0 and at most {ARRIVALS_PERCENT_MAX}."
+        )
     has_gpus = any(spec.gpus for spec in specs)
     wanted = _main_capacity(specs) * percent / 100
     sizes = [_main(pod, has_gpus) for pod in pods]
     if not any(sizes):
-        raise BadValue("pods", "no demand", f"pods that ask for {'GPUs' if has_gpus else 'CPU'}, which the nodes have")
+        raise BadValue(
+            "pods",
+            "no demand",
+            f"At least one pod must request {'GPUs' if has_gpus else 'CPU'}, the main resource of the nodes.",
+        )
     rng = random.Random(f"arrivals {seed}")
     order = list(range(len(pods)))
     rng.shuffle(order)

@@ -105,7 +105,7 @@ class Model:
     def __init__(self, mean: float = 0.4, swing: float = 0.5, noise: float = 0.2, seed: int = 0) -> None:
         for name, value, high in (("mean", mean, SHARE_MAX), ("swing", swing, 1.0), ("noise", noise, 2.0)):
             if not 0 <= value <= high:
-                raise BadValue(f"usage {name}", value, f"from 0 to {high:g}")
+                raise BadValue(f"usage {name}", value, f"Use a value from 0 to {high:g}.")
         self.mean, self.swing, self.noise, self.seed = mean, swing, noise, seed
 
     def of(self, task: int, at_s: float) -> Iterator[Step]:
@@ -130,25 +130,25 @@ def parse_model(text: str, seed: int = 0) -> Model:
         try:
             values[name.strip()] = float(value)
         except ValueError:
-            raise BadValue("usage", repr(pair), "NAME=NUMBER with mean, swing or noise") from None
+            raise BadValue("usage", repr(pair), "Use NAME=NUMBER, where NAME is mean, swing or noise.") from None
     if not values.keys() <= {"mean", "swing", "noise"}:
-        raise BadValue("usage", repr(text), "NAME=NUMBER with mean, swing or noise")
+        raise BadValue("usage", repr(text), "Use NAME=NUMBER, where NAME is mean, swing or noise.")
     return Model(**values, seed=seed)
 
 
 def read_series(path: str | Path, strict: bool = False, seed: int = 0) -> tuple[Series, Findings]:
     """Read recorded series; raises BadTrace for a file that holds none, and with `strict` for the first bad line."""
     said = Findings(path, strict)
-    rows = with_any_decimal(said, lambda: _read_rows(said)) or said.refuse("no series")
+    rows = with_any_decimal(said, lambda: _read_rows(said)) or said.refuse("no usage series found")
     scales = _scales([step for _, step in rows], said)
     steps: dict[str, list[Step]] = {}
     for name, (age_s, cpu, memory) in rows:
         step = Step(age_s, cpu * scales[0], memory * scales[1])
         if max(step.cpu, step.memory) > SHARE_MAX:
-            said.leave_out(f"a share above {SHARE_MAX:g}")
+            said.leave_out(f"usage is more than {SHARE_MAX:g} times the request")
         else:
             steps.setdefault(name, []).append(step)
-    return Series(list(steps.values()), seed) if steps else said.refuse("no series"), said
+    return Series(list(steps.values()), seed) if steps else said.refuse("no usage series found"), said
 
 
 def _read_rows(said: Findings) -> list[tuple[str, Step]]:
@@ -161,9 +161,9 @@ def _read_rows(said: Findings) -> list[tuple[str, Step]]:
         step = Step(*(_amount(name, readers[name], row[table.places[name]]) for name in COLUMNS))
         series = row[table.places["series"]].strip() if table.places["series"] >= 0 else ""
         if series not in ages and step.age_s:
-            raise ValueError("time_s: a series begins at 0")
+            raise ValueError("time_s: a series must start at 0")
         if series in ages and step.age_s <= ages[series]:
-            raise ValueError(f"time_s: {step.age_s:g} is not after {ages[series]:g}")
+            raise ValueError(f"time_s: {step.age_s:g} must be later than {ages[series]:g}")
         ages[series] = step.age_s
         return series, step
 
@@ -175,11 +175,11 @@ def _scales(steps: list[Step], said: Findings) -> tuple[float, float]:
     """Return what makes shares of CPU and memory: 1, or 0.01 where they can only be per cent."""
     columns = [step.cpu for step in steps], [step.memory for step in steps]
     if any(median(column) > high for column, high in zip(columns, PLAUSIBLE_SHARES, strict=True)):
-        said.assume("its shares are taken as per cent: tasks would else use many times what they asked for")
+        said.assume("usage values are read as percentages, because tasks would otherwise use many times their requests")
         return (0.01 if max(columns[0]) > 2 else 1.0), (0.01 if max(columns[1]) > 2 else 1.0)
     most = max(map(max, columns))
     if most > 2:
-        said.assume(f"a share of 1 is all that a task asked for: the largest here is {most:g} times as much")
+        said.assume(f"a usage of 1 means a task's full request, and the largest value is {most:g} times that")
     return 1.0, 1.0
 
 
@@ -194,5 +194,5 @@ def _amount(name: str, read: Callable[[str], float], text: str) -> float:
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
     if not (math.isfinite(value) and value >= 0):
-        raise ValueError(f"{name}: {value} is not valid; 0 or more")
+        raise ValueError(f"{name}: {value} is not a finite number of at least 0")
     return value

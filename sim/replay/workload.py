@@ -112,10 +112,10 @@ def lublin(jobs: int, processors: int, seed: int, load: float = 0.8, users: int 
     stretched by one factor to meet it. The model has no estimates: they are drawn as users give them, one to five
     times the run time, rounded up to a round figure. Times are whole seconds.
     """
-    _check("jobs", jobs, 1 <= jobs <= JOBS_MAX, f"from 1 to {JOBS_MAX}")
-    _check("processors", processors, processors >= 1, "at least 1")
-    _check("load", load, 0 < load < 10, "above 0, below 10")
-    _check("users", users, users >= 1, "at least 1")
+    _check("jobs", jobs, 1 <= jobs <= JOBS_MAX, f"Use a value from 1 to {JOBS_MAX}.")
+    _check("processors", processors, processors >= 1, "The value must be at least 1.")
+    _check("load", load, 0 < load < 10, "The value must be greater than 0 and less than 10.")
+    _check("users", users, users >= 1, "The value must be at least 1.")
     streams = [random.Random(f"lublin {seed} {name}") for name in ("size", "run", "gap", "estimate", "user")]
     sizes, runs, gaps, estimates, owners = streams
     work = Workload(f"lublin-{jobs}-{processors}-{seed}")
@@ -213,10 +213,10 @@ def services(
 ) -> Iterator[Container]:
     """Yield container arrivals: a Poisson process whose rate swings by +- `day_swing` over the day (by thinning, Lewis
     and Shedler 1979), exponential stays, shapes of a public cloud's kind (SHAPES)."""
-    _check("count", count, 0 <= count <= 100 * JOBS_MAX, "not negative")
-    _check("per_second", per_second, per_second > 0, "above 0")
-    _check("mean_stay_s", mean_stay_s, mean_stay_s > 0, "above 0")
-    _check("day_swing", day_swing, 0 <= day_swing <= 1, "from 0 to 1")
+    _check("count", count, 0 <= count <= 100 * JOBS_MAX, f"Use a value from 0 to {100 * JOBS_MAX}.")
+    _check("per_second", per_second, per_second > 0, "The value must be greater than 0.")
+    _check("mean_stay_s", mean_stay_s, mean_stay_s > 0, "The value must be greater than 0.")
+    _check("day_swing", day_swing, 0 <= day_swing <= 1, "Use a value from 0 to 1.")
     rng = random.Random(f"services {seed}")
     sums = list(accumulate(weight for _, _, weight in SHAPES))
     peak, now, made = per_second * (1 + day_swing), 0.0, 0

@@ -31,20 +31,20 @@ Part = dict[str, Any]
 Rows = dict[str, tuple[str, str, str]]
 """By field: what people read, the unit of the page's, which is better."""
 ROWS: Rows = {
-    "jobs": ("jobs ended", "", ""),
-    "jobs_unfinished": ("jobs not ended", "", ""),
+    "jobs": ("jobs finished", "", ""),
+    "jobs_unfinished": ("jobs unfinished", "", ""),
     "avg_bounded_slowdown": ("bounded slowdown, mean", "", "min"),
-    "p95_bounded_slowdown": ("bounded slowdown, 95 %", "", "min"),
+    "p95_bounded_slowdown": ("bounded slowdown, p95", "", "min"),
     "mean_wait_s": ("wait, mean", "seconds", "min"),
     "p50_wait_s": ("wait, median", "seconds", "min"),
-    "p95_wait_s": ("wait, 95 %", "seconds", "min"),
-    "p99_wait_s": ("wait, 99 %", "seconds", "min"),
-    "max_wait_s": ("wait, longest", "seconds", "min"),
+    "p95_wait_s": ("wait, p95", "seconds", "min"),
+    "p99_wait_s": ("wait, p99", "seconds", "min"),
+    "max_wait_s": ("wait, maximum", "seconds", "min"),
     "mean_turnaround_s": ("turnaround, mean", "seconds", "min"),
     "utilisation": ("utilisation", "share", "max"),
     "makespan_s": ("makespan", "seconds", "min"),
     "mean_queue": ("jobs waiting, mean", "number", "min"),
-    "fairness": ("fairness over users (1: all alike)", "number", "max"),
+    "fairness": ("fairness between users (1 = equal)", "number", "max"),
 }
 
 
@@ -89,10 +89,8 @@ def batch_report(
             _table(names, summaries, ROWS),
             _plot("Utilisation", "time", "moment", "share", names, busy, top=1),
             _plot("Jobs waiting", "time", "moment", "number", names, queue),
-            _plot("Waits: the share of jobs that waited no longer", "wait", "seconds", "share", names, waited, 1, 1),
-            _plot(
-                "Bounded slowdown: the share of jobs with no more", "", "number", "share", names, slowdowns, 1, low=1
-            ),
+            _plot("Wait time: cumulative fraction of jobs", "wait", "seconds", "share", names, waited, 1, 1),
+            _plot("Bounded slowdown: cumulative fraction of jobs", "", "number", "share", names, slowdowns, 1, low=1),
             *_grids(names[:shown], schedules[:shown], ended[:shown]),
             *(_chart(name, jobs, processors) for name, jobs in zip(names[:shown], ended, strict=False) if jobs),
         ],
@@ -105,8 +103,8 @@ def _how_long(names: Sequence[str], summaries: Sequence[Summary]) -> Part:
     """Return the question that a replay answers, with what it found."""
     jobs = f"{summaries[0].jobs:,} jobs wait on {summaries[0].processors:,} processors"
     told = [
-        f"{name}: {as_text(each.mean_wait_s)} on the mean, 95 % of them no longer than {as_text(each.p95_wait_s)}; "
-        f"{each.utilisation:.0%} of the processors are in use."
+        f"{name}: mean wait {as_text(each.mean_wait_s)}, 95th percentile {as_text(each.p95_wait_s)}, utilisation "
+        f"{each.utilisation:.0%}."
         for name, each in sorted(zip(names, summaries, strict=True), key=lambda pair: pair[1].mean_wait_s)
     ]
     question = f"How long do {jobs}?" if len(names) == 1 else f"Under which policy do {jobs} least?"
@@ -130,32 +128,32 @@ def placement_report(runs: Sequence[Placed], title: str, notes: Sequence[str] = 
     about = f"{runs[0].pods:,} arrivals on {len(runs[0].fill):,} nodes; {', '.join(names)}; seed {runs[0].seed}"
     curves = [run.curve for run in runs]
     heats = [
-        _heat(f"How full each node was, on the mean ({run.policy})", run.mean_fill)
+        _heat(f"Mean allocation per node ({run.policy})", run.mean_fill)
         if run.mean_fill
-        else _heat(f"How full each node ended ({run.policy})", run.fill)
+        else _heat(f"Final allocation per node ({run.policy})", run.fill)
         for run in runs
     ]
-    axis, unit = ("time", "seconds") if runs[0].timed else ("arrived, of what there is", "share")
-    plot = _plot("Allocated while more arrives", axis, unit, "share", names, curves, top=1)
+    axis, unit = ("time", "seconds") if runs[0].timed else ("total demand, relative to capacity", "share")
+    plot = _plot("Allocation as tasks arrive", axis, unit, "share", names, curves, top=1)
     return page(title, about, [_table(names, runs, PLACED_ROWS), plot, *heats], notes)
 
 
 OVERCOMMIT_ROWS: Rows = {
     "refused": ("refused", "number", "min"),
-    "oom_kills": ("killed for memory", "number", "min"),
-    "cpu_short": ("CPU wanted and not had", "share", "min"),
-    "cpu_over": ("time with too little CPU", "share", "min"),
-    "evicted": ("sent away before memory ran out", "number", "min"),
+    "oom_kills": ("OOM kills", "number", "min"),
+    "cpu_short": ("unmet CPU demand", "share", "min"),
+    "cpu_over": ("time with a CPU shortage", "share", "min"),
+    "evicted": ("evicted before memory ran out", "number", "min"),
     "cpu_used": ("CPU used, mean", "share", "max"),
-    "cpu_committed": ("CPU promised, mean", "share", ""),
+    "cpu_committed": ("CPU committed, mean", "share", ""),
     "memory_used": ("memory used, mean", "share", "max"),
-    "memory_committed": ("memory promised, mean", "share", ""),
-    "memory_committed_peak": ("memory promised, most", "share", ""),
+    "memory_committed": ("memory committed, mean", "share", ""),
+    "memory_committed_peak": ("memory committed, peak", "share", ""),
     "outages": ("node failures", "number", ""),
-    "lost": ("tasks lost with their nodes", "number", "min"),
-    "restarted": ("tasks started again", "number", ""),
-    "away_s": ("time that tasks lost until they started again", "seconds", "min"),
-    "waiting": ("tasks that still wait to start again", "number", "min"),
+    "lost": ("tasks lost to node failures", "number", "min"),
+    "restarted": ("tasks restarted", "number", ""),
+    "away_s": ("task downtime before restarts", "seconds", "min"),
+    "waiting": ("tasks still waiting to restart", "number", "min"),
     "nodes_used": ("nodes used", "number", "min"),
 }
 
@@ -168,9 +166,9 @@ def overcommit_report(runs: Sequence[Overcommitted], title: str, notes: Sequence
     ]
     table = _table(names, runs, OVERCOMMIT_ROWS)
     parts = {
-        "cpu_committed": "CPU promised",
+        "cpu_committed": "CPU committed",
         "cpu_used": "CPU used",
-        "memory_committed": "Memory promised",
+        "memory_committed": "Memory committed",
         "memory_used": "Memory used",
     }
     plots = []
@@ -179,12 +177,14 @@ def overcommit_report(runs: Sequence[Overcommitted], title: str, notes: Sequence
         plots.append(_plot(text, "time", "seconds", "share", names, curves))
     heats = [
         _heat(
-            f"Memory used on each node, on the mean ({name})",
+            f"Mean memory usage per node ({name})",
             [(_use_text(each), each.memory_used) for each in run.nodes],
         )
         for name, run in zip(names, runs, strict=True)
     ]
-    return page(title, f"{runs[0].tasks:,} tasks; shares of what the nodes have", [table, *plots, *heats], notes)
+    return page(
+        title, f"{runs[0].tasks:,} tasks; percentages are relative to node capacity", [table, *plots, *heats], notes
+    )
 
 
 def _ratio_text(resource: str, ratio: Amount) -> str:
@@ -192,8 +192,8 @@ def _ratio_text(resource: str, ratio: Amount) -> str:
 
 
 def _use_text(node: NodeUse) -> str:
-    killed = f"\n{node.oom_kills} killed for memory" if node.oom_kills else ""
-    promised = f"promised: CPU {node.cpu_committed:.0%}, memory {node.memory_committed:.0%}"
+    killed = f"\nOOM kills: {node.oom_kills}" if node.oom_kills else ""
+    promised = f"committed: CPU {node.cpu_committed:.0%}, memory {node.memory_committed:.0%}"
     return f"{node.name}\nused: CPU {node.cpu_used:.0%}, memory {node.memory_used:.0%}\n{promised}{killed}"
 
 
@@ -203,8 +203,8 @@ def _heat(title: str, cells: Sequence[tuple[str, float]]) -> Part:
         (text if "\n" in text else f"{text}: {share:.0%}", round(min(1.0, share), 3))
         for text, share in cells[:NODES_SHOWN]
     ]
-    left = f" The first {NODES_SHOWN:,} of {len(cells):,} nodes." if len(cells) > NODES_SHOWN else ""
-    return {"kind": "heat", "title": title, "text": f"Darker is fuller.{left}", "cells": shown}
+    left = f" Showing the first {NODES_SHOWN:,} of {len(cells):,} nodes." if len(cells) > NODES_SHOWN else ""
+    return {"kind": "heat", "title": title, "text": f"Darker cells are fuller.{left}", "cells": shown}
 
 
 def _grids(names: list[str], schedules: Sequence[Schedule], ended: Sequence[list[Outcome]]) -> Iterable[Part]:
@@ -215,8 +215,10 @@ def _grids(names: list[str], schedules: Sequence[Schedule], ended: Sequence[list
         if grid is not None:
             yield {
                 "kind": "grid",
-                "title": f"How busy each {'node' if of_nodes else 'processor'} was over time ({name})",
-                "text": "" if of_nodes else "As if each job took the lowest processors that are free when it starts.",
+                "title": f"Utilisation per {'node' if of_nodes else 'processor'} over time ({name})",
+                "text": ""
+                if of_nodes
+                else "Each job is drawn on the lowest-numbered processors that were free when it started.",
                 "noun": "node" if of_nodes else "processor",
                 "start": grid.start_s,
                 "end": grid.end_s,
@@ -269,9 +271,9 @@ def _chart(name: str, jobs: list[Outcome], processors: int) -> Part:
     )[: 4 * CHART_JOBS]
     end = min(end, max(job.end_s for job in shown))
     bars = [bar for job, pieces in lay_out(shown, processors) for bar in _bars(job, pieces)]
-    text = "Around the job that waited longest."
+    text = "The period around the job with the longest wait."
     return {
-        "kind": "gantt", "title": f"Who ran where ({name})", "text": text,
+        "kind": "gantt", "title": f"Job placement ({name})", "text": text,
         "start": start, "end": end, "height": processors, "bars": bars,
     }  # fmt: skip
 

@@ -64,8 +64,8 @@ def tell_span(schedule: Schedule, said: Findings) -> None:
     came_s = work.submit_s[-1] - work.submit_s[0]
     span_s = max((each.end_s for each in outcomes(schedule)), default=0.0) - work.submit_s[0]
     if span_s - came_s > max(DAY_S, NOTABLE * span_s):
-        over = f"{as_text(span_s)}, until the last job ends; jobs came for {as_text(came_s)}"
-        said.assume(f"utilisation and the jobs that wait are means over {over}")
+        over = f"{as_text(span_s)}, until the last job finishes, but submissions span only {as_text(came_s)}"
+        said.assume(f"utilisation and queue length are averaged over {over}")
 
 
 def rows_of(columns: Mapping[str, Groups], played: Groups) -> list[list[Any]]:
@@ -89,7 +89,7 @@ def compared(now: Groups, then: Groups) -> str:
     one, other = now[ALL], then[ALL]
     if not other.jobs:
         return "No job would run."
-    told = f"Jobs would wait {_instead(one, other)} on the mean"
+    told = f"On average, jobs would wait {_instead(one, other)}"
     moved = {
         name: abs(then[name].mean_s - each.mean_s)
         for name, each in now.items()

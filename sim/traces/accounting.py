@@ -48,7 +48,7 @@ def read_accounting(path: str | Path, processors: int = 0, strict: bool = False)
             try:
                 row = reader.take(line.strip("\r\n\0 "))
             except (ValueError, IndexError, KeyError) as error:
-                why = f"has no {error}" if isinstance(error, KeyError) else str(error)
+                why = f"field {error} is missing" if isinstance(error, KeyError) else str(error)
                 said.add(number, why, bool(rows))
                 continue
             said.good += 1
@@ -69,7 +69,7 @@ class _Reader:
         if line.startswith(_LSF):
             return self._lsf(next(csv.reader([line], delimiter=" ", skipinitialspace=True)))
         if line and not LSF_OTHERS.match(line):
-            raise ValueError(f"{line[:SHOWN]!r} is no record of PBS or LSF")
+            raise ValueError(f"{line[:SHOWN]!r} is not a PBS or LSF record")
         return None
 
     def _pbs(self, job: str, text: str) -> Row | None:
@@ -103,9 +103,9 @@ class _Reader:
         amounts = {"mem": 0, "ngpus": 0}
         for name, amount, unit, scope in _KEPT.findall(usage[1].partition("||")[0] if usage else ""):
             if name == "mem" and not unit:
-                self._said.assume("memory without a unit is in MB, as LSF_UNIT_FOR_LIMITS mostly has it", amount)
+                self._said.assume("memory without a unit is read as MB, the usual value of LSF_UNIT_FOR_LIMITS", amount)
             if not scope and tasks > 1:
-                self._said.assume("what rusage[] names is for each host, as without RESOURCE_RESERVE_PER_TASK")
+                self._said.assume("amounts in rusage[] are per host, as when RESOURCE_RESERVE_PER_TASK is not set")
             times = {"job": 1, "task": tasks}.get(scope, nodes)
             scale = _mib(unit or "M") if name == "mem" else 1
             amounts[name.partition("_")[0]] = ceil(float(amount) * scale * times)
@@ -147,7 +147,7 @@ def _pbs_memory_mib(pairs: Mapping[str, str], processors: int) -> int:
         if text := pairs.get(name):
             size = _PBS_SIZE.fullmatch(text)
             if size is None:
-                raise ValueError(f"{name}: {text[:SHOWN]!r} is no size such as 32gb")
+                raise ValueError(f"{name}: {text[:SHOWN]!r} is not a size such as 32gb")
             return ceil(int(size[1]) * _mib(size[2]) * (8 if size[3].lower() == "w" else 1) * times)
     return 0
 

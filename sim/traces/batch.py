@@ -24,7 +24,11 @@ def read_batch(
     if mapping is None and not own and not logged and not sacct.looks_like(begins):
         return swf.read_swf(path, processors, strong, strict)
     if strong:
-        raise BadValue("filter", "strong", "only SWF has both requested and allocated processors")
+        raise BadValue(
+            "filter",
+            "strong",
+            "This filter requires an SWF trace, because only SWF has both requested and allocated processors.",
+        )
     if own:
         return mapped.read_jobs(path, history.mapping_of(begins, history.BATCH), processors, strict)
     if mapping is not None:

@@ -15,7 +15,7 @@ from sim.values import DIGITS_MAX
 _NUMBER = re.compile(rf"\d{{1,{DIGITS_MAX}}}")
 SECONDS_SINCE_1970 = 1e8
 """A smaller time counts from the beginning of a trace."""
-TWICE = "they stand there twice"
+TWICE = "duplicate rows"
 Ran = tuple[float, float, int]
 """From when to when a job really ran, and its processors."""
 
@@ -122,7 +122,7 @@ def tell_unestimated(said: Findings, count: int, jobs: int) -> None:
     """Planners plan with estimates: where there are none, they would know the future."""
     if count:
         which = f"{count} of {jobs}" if count < jobs else f"all {jobs}"
-        said.assume(f"{which} jobs come without estimate or time limit: planners are told their true run times")
+        said.assume(f"{which} jobs have no estimate or time limit, so planners use their true run times")
 
 
 def batch_trace(said: Findings, jobs: Sequence[Job], processors: int, ran: Sequence[Ran] = ()) -> BatchTrace:
@@ -133,15 +133,16 @@ def batch_trace(said: Findings, jobs: Sequence[Job], processors: int, ran: Seque
     said.hear_last(max((job.submit_s for job in jobs), default=0.0))
     if jobs and not processors:
         processors = max(most_at_once(ran), max(job.need for job in jobs))
-        shown = "as many as were in use at once" if ran else "as many as its largest job has"
+        shown = "the peak number in use" if ran else "the size of the largest job"
         said.assume(
-            f"nothing says how large its machine is: taken are {processors} processors, {shown}; say --processors"
+            f"the trace does not specify the cluster size, so {processors} processors are used ({shown}); set "
+            "--processors to override"
         )
     kept = [job for job in jobs if job.need <= processors]
     if len(kept) < len(jobs):
-        said.leave_out("more processors than the machine has", len(jobs) - len(kept))
+        said.leave_out("request exceeds the cluster's processors", len(jobs) - len(kept))
     if not kept:
-        said.refuse("no job that ran")
+        said.refuse("no job that ran was found")
     first_s = min(job.submit_s for job in kept)
     workload = Workload(Path(said.path).name)
     for job in kept:

@@ -85,7 +85,7 @@ def to_workload(tasks: Iterable[EndedTask], name: str) -> tuple[Workload, list[f
     ran = [each for each in tasks if _is_batch(each) and _run_s(each) > 0]
     ran.sort(key=lambda each: (each.submitted_unix_s, each.job, each.index))
     if not ran:
-        raise BadTrace(name, "no batch task that ran")
+        raise BadTrace(name, "no batch task has run")
     first_s = ran[0].submitted_unix_s
     users: dict[str, int] = {}
     work = Workload(name)

@@ -36,7 +36,7 @@ def read_machines(folder: str | Path) -> tuple[list[Machine], Findings]:
     said, machines, samples = Findings(folder), list[Machine](), 0
     paths = sorted(path for path in Path(folder).rglob("*") if path.is_file() and not path.name.startswith("."))
     if len(paths) > MACHINES_MAX:
-        raise BadTrace(str(folder), f"has {len(paths)} files; at most {MACHINES_MAX} machines are read")
+        raise BadTrace(str(folder), f"the directory has {len(paths)} files, but the limit is {MACHINES_MAX} machines")
     for place, path in enumerate(paths, 1):
         own = Findings(path, strict=True)
         try:
@@ -52,9 +52,9 @@ def read_machines(folder: str | Path) -> tuple[list[Machine], Findings]:
         machines.append(machine)
         samples += len(machines[-1].cpu)
         if samples > SAMPLES_MAX:
-            raise BadTrace(str(folder), f"more than {SAMPLES_MAX:,} samples")
+            raise BadTrace(str(folder), f"the recordings have more than {SAMPLES_MAX:,} samples")
     if not machines:
-        said.refuse("no machine")
+        said.refuse("no machine recording found")
     return machines, said
 
 
@@ -93,7 +93,7 @@ def _bitbrains(said: Findings) -> Machine | None:
 
         rows = table.read(take)
     if not rows:
-        raise BadTrace(said.path, "nothing is below its header")
+        raise BadTrace(said.path, "the file has no rows below its header")
     cores, memory_kib = median(row[0] for row in rows), median(row[2] for row in rows)
     if not cores or not memory_kib:
         return None

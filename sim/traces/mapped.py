@@ -153,29 +153,29 @@ def read_mapping(path: str | Path) -> Mapping:
         raise BadTrace(str(path), ": ".join(field_fault(error))) from None
     kinds = [kind for kind in NEEDED if getattr(mapping, kind) is not None]
     if len(kinds) != 1:
-        raise BadTrace(str(path), "give one of arrive (tasks), event (events of tasks) or submit (batch jobs)")
+        raise BadTrace(str(path), "set exactly one of arrive (tasks), event (task events) or submit (batch jobs)")
     for name in NEEDED[kinds[0]]:
         if getattr(mapping, name) is None:
-            raise BadTrace(str(path), f"{name}: is needed where there is {kinds[0]}")
+            raise BadTrace(str(path), f"{name}: this key is required when {kinds[0]} is set")
     if mapping.submit is not None and mapping.run is None and (mapping.start is None or mapping.end is None):
-        raise BadTrace(str(path), "run: is needed where there is submit, or else start and end")
+        raise BadTrace(str(path), "run: set either run, or both start and end, when submit is set")
     if mapping.event is not None and not mapping.id:
-        raise BadTrace(str(path), "id: is needed to tell which events belong together")
+        raise BadTrace(str(path), "id: this key is required to match the events of a task")
     for name, units in UNITS.items():
         column: Column | None = getattr(mapping, name)
         if column is not None and (column.unit or next(iter(units))) not in units:
-            raise BadTrace(str(path), f"{name}: unit {column.unit!r} is not valid; one of {', '.join(units)}")
+            raise BadTrace(str(path), f"{name}: unit {column.unit!r} is not valid; use one of {', '.join(units)}")
         if column is not None and units is MEMORIES and column.unit == PERCENT and column.scale == 1:
-            raise BadTrace(str(path), f"{name}: scale: is needed with percent: how many GiB are 100 %")
+            raise BadTrace(str(path), f"{name}: the unit percent requires scale, the number of GiB that equals 100%")
         if column is not None and column.form and units is not TIMES:
-            raise BadTrace(str(path), f"{name}: form: is for dates, and this is none")
+            raise BadTrace(str(path), f"{name}: form applies only to date columns")
     return mapping
 
 
 def read_visits(path: str | Path, mapping: Mapping, strict: bool = False) -> tuple[list[Visit], Findings]:
     """Read tasks that come and go, in order of arrival; raises BadTrace as other readers do."""
     if mapping.submit is not None:
-        raise BadTrace(str(path), "its mapping is of batch jobs; tasks need arrive or event")
+        raise BadTrace(str(path), "the mapping describes batch jobs; a mapping for tasks needs arrive or event")
     said = Findings(path, strict, mapping.decimal)
 
     def read() -> list[Visit]:
@@ -185,19 +185,21 @@ def read_visits(path: str | Path, mapping: Mapping, strict: bool = False) -> tup
             events = _Events(values, mapping.event)
             return [*values.read(table, events.take), *events.stay()]
 
-    visits = with_any_decimal(said, read) or said.refuse("no tasks")
+    visits = with_any_decimal(said, read) or said.refuse("no tasks found")
     visits.sort(key=attrgetter("arrive_s"))
     said.hear_last(visits[-1].arrive_s)
     doubt_demands((each.demand for each in visits), said)
     if mapping.memory is not None and not any(each.demand.memory_mib for each in visits):
-        said.assume("no task has a MiB of memory; is its unit right?")
+        said.assume("no task has as much as 1 MiB of memory (is the unit correct?)")
     return visits, said
 
 
 def read_jobs(path: str | Path, mapping: Mapping, processors: int = 0, strict: bool = False) -> BatchTrace:
     """Read batch jobs for a machine of that size (0: as large as they show it to be); raises BadTrace."""
     if mapping.submit is None:
-        raise BadTrace(str(path), "its mapping is of tasks; batch jobs need submit, run and processors")
+        raise BadTrace(
+            str(path), "the mapping describes tasks; a mapping for batch jobs needs submit, run and processors"
+        )
     said = Findings(path, strict, mapping.decimal)
 
     def read() -> list[JobRow]:
@@ -214,7 +216,7 @@ def _open(said: Findings, mapping: Mapping) -> Iterator[tuple[Table, _Values]]:
     unsaid = [f"{name} ({next(iter(UNITS[name]))})" for name, column in columns.items()
               if len(UNITS.get(name, "")) > 1 and not column.unit and not getattr(column, "form", "")]  # fmt: skip
     if unsaid:
-        said.assume(f"its mapping names no unit for {', '.join(unsaid)}")
+        said.assume(f"the mapping has no unit for these columns, so the defaults apply: {', '.join(unsaid)}")
     wanted = [*(column.column for column in columns.values()), *mapping.id, *mapping.alike]
     if mapping.header:
         names = {str(column): (str(column),) for column in wanted}
@@ -227,7 +229,9 @@ def _open(said: Findings, mapping: Mapping) -> Iterator[tuple[Table, _Values]]:
     places = {str(column): column for column in wanted if isinstance(column, int)}
     for column in wanted:
         if str(column) not in places:
-            raise BadTrace(said.path, f"no column {column!r}: with header = false, columns are numbers from 0")
+            raise BadTrace(
+                said.path, f"no column {column!r}; with header = false, identify columns by their zero-based index"
+            )
     with open_bare_table(said, max(places.values()) + 1, mapping.delimiter) as table:
         yield table, _Values(mapping, places, said, table.separator)
 
@@ -288,7 +292,7 @@ class _Values:
         cpu, memory = self.cpu(row), self.memory(row) if self.memory else 0
         for name, amount in (("cpu", cpu), ("memory", memory)):
             if amount > AMOUNT_MAX:
-                raise ValueError(f"{name}: is empty" if amount == inf else f"{name}: {amount:g} is too much")
+                raise ValueError(f"{name}: the value is empty" if amount == inf else f"{name}: {amount:g} is too large")
         gpus = self.gpus(row) if self.gpus else 0
         if gpus in (0, inf):
             return Demand(round(cpu), round(memory))
@@ -305,9 +309,9 @@ class _Values:
         else:
             leave_s = arrive_s + self.duration(row) if self.duration else inf
         if not isfinite(arrive_s):
-            raise ValueError("arrive: is empty, or after the trace")
+            raise ValueError("arrive: the value is empty or after the end of the trace")
         if leave_s < arrive_s:
-            raise ValueError(f"it would leave at {leave_s:g} s, before it arrives at {arrive_s:g} s")
+            raise ValueError(f"the task leaves at {leave_s:g} s, before it arrives at {arrive_s:g} s")
         demand = self.demand(row)
         if self.cpu_used is None and self.memory_used is None:
             return Visit(arrive_s, leave_s, demand)
@@ -337,7 +341,7 @@ class _Values:
         """Return a number of things that come whole alone, rounded up."""
         rounded = ceil(count - ROUNDING)
         if rounded > count + ROUNDING:
-            self.said.assume(f"parts of {things} are rounded up", f"{count:g} to {rounded}")
+            self.said.assume(f"fractional {things} are rounded up", f"{count:g} to {rounded}")
         return rounded
 
 
@@ -373,7 +377,7 @@ def _reader(name: str, column: Column, place: int, said: Findings, separator: st
             except ValueError:
                 return _not_plain(name, str(value), spelled)
         if not 0 <= value < inf:
-            raise ValueError(f"{name}: {text[:SHOWN]!r} is not valid; 0 or more")
+            raise ValueError(f"{name}: {text[:SHOWN]!r} is not a finite number of at least 0")
         return inf if timed and value >= NEVER else value * factor
 
     return read
@@ -397,7 +401,7 @@ def _not_plain(name: str, text: str, spelled: Callable[[str], float]) -> float:
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
     if value < 0:
-        raise ValueError(f"{name}: {text[:SHOWN]!r} is not valid; 0 or more")
+        raise ValueError(f"{name}: {text[:SHOWN]!r} must not be negative")
     return value
 
 
@@ -417,8 +421,12 @@ def _with_doubt(name: str, said: Findings, text: str) -> float:
     if GROUPED.fullmatch(text):
         if said.points_in_dates or UNITS[name] is COUNTS:
             both = f"{text.replace('.', '')} or {float(text):g}"
-            raise Ambiguous(f'{text!r} may be {both}; say which sign is before fractions: decimal = "," in its mapping')
-        said.assume(f'{name}: a point is taken as a decimal one; decimal = "," in the mapping changes that', text)
+            raise Ambiguous(
+                f'{text!r} could mean {both}; set the decimal separator in the mapping, such as decimal = ","'
+            )
+        said.assume(
+            f'{name}: periods are read as decimal points; set decimal = "," in the mapping to change this', text
+        )
     return float(text)
 
 
@@ -460,19 +468,19 @@ class _Events:
             began = self._begun.pop(self._key(row), None)
             if began is not None:
                 return Visit(began[0], max(began[0], self._time(row)), began[1])
-            self._values.said.leave_out("ends of what did not begin before; are the rows in order of time?")
+            self._values.said.leave_out("end event without an earlier start; are the rows in chronological order?")
         return None
 
     def _begin(self, row: Row) -> None:
         key = self._key(row)
         if key in self._begun:
-            self._values.said.leave_out("beginnings of what had begun and not ended")
+            self._values.said.leave_out("start event of a task that is already running")
             return
         now_s = self._time(row)
         if not isfinite(now_s):
-            raise ValueError("time: is empty, or after the trace")
+            raise ValueError("time: the value is empty or after the end of the trace")
         if len(self._begun) >= OPEN_EVENTS_MAX:
-            raise BadTrace(self._values.said.path, f"more than {OPEN_EVENTS_MAX} tasks at once")
+            raise BadTrace(self._values.said.path, f"more than {OPEN_EVENTS_MAX} tasks run concurrently")
         self._begun[key] = (now_s, self._values.demand(row))
 
     def _key(self, row: Row) -> tuple[str, ...]:
@@ -502,15 +510,15 @@ class _Jobs:
         start_s = values.start(row) if values.start else inf
         run_s = values.run(row) if values.run else self._between(row, start_s)
         if not isfinite(submit_s):
-            raise ValueError("submit: is empty, or after the trace")
+            raise ValueError("submit: the value is empty or after the end of the trace")
         if isfinite(asked) and asked > AMOUNT_MAX:
-            raise ValueError(f"processors: {asked:g} are too many")
+            raise ValueError(f"processors: {asked:g} is too large")
         if not 0 < run_s < inf or asked == inf:
-            values.said.leave_out("never ran" if values.run else "never ran, or has not ended")
+            values.said.leave_out("never ran" if values.run else "never ran, or has not finished")
             return None
         if not asked:
             assert self._mapping.processors is not None
-            values.said.leave_out(f"ran, but takes none of what is planned: {self._mapping.processors.column!r} is 0")
+            values.said.leave_out(f"ran without using the simulated resource: {self._mapping.processors.column!r} is 0")
             return None
         need = values.whole("processors", asked)
         estimate_s = values.estimate(row) if values.estimate else inf
@@ -535,7 +543,7 @@ class _Jobs:
         assert self._values.end is not None
         end_s = self._values.end(row)
         if isfinite(start_s) and end_s < start_s:
-            raise ValueError(f"end: {end_s - start_s:g} s after its start")
+            raise ValueError(f"end: the job ends {start_s - end_s:g} s before it starts")
         return end_s - start_s if isfinite(start_s) else inf
 
     def _key(self, row: Row, submit_s: float, start_s: float) -> Hashable:

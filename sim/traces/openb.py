@@ -74,14 +74,14 @@ def _read(said: Findings, columns: Sequence[str], maker: Callable[[], Callable[[
             pick = itemgetter(*table.places.values())
             return table.read(lambda row: make(pick([*row, ""])))
 
-    return with_any_decimal(said, read) or said.refuse("no rows")
+    return with_any_decimal(said, read) or said.refuse("no valid rows found")
 
 
 def _node(row: Row, said: Findings) -> NodeSpec:
     name, cpu, memory, gpus, model = row
     count = _amount("gpu", gpus, said)
     if count > GPUS_MAX:
-        raise ValueError(f"gpu: {count} is not valid; at most {GPUS_MAX}")
+        raise ValueError(f"gpu: {count} exceeds the limit of {GPUS_MAX}")
     amounts = _amount("cpu_milli", cpu, said), _amount("memory_mib", memory, said)
     return NodeSpec(name.strip(), *amounts, count, model.strip())
 
@@ -106,16 +106,16 @@ class _Pods:
         arrive_s = self._time_s(row[-2])
         leave_s = self._time_s(row[-1]) if row[-1].strip() else inf
         if not (isfinite(arrive_s) and leave_s >= arrive_s):
-            raise ValueError(f"deletion_time: {row[-1]} is not valid; not before the creation_time {row[-2]}")
+            raise ValueError(f"deletion_time: {row[-1]} must not be earlier than creation_time {row[-2]}")
         return Visit(arrive_s, leave_s, demand)
 
     def _demand(self, cpu: str, memory: str, gpus: str, share: str, spec: str) -> Demand:
         count, milli = _amount("num_gpu", gpus, self._said), _amount("gpu_milli", share, self._said)
         if count and not share.strip():
-            self._assume("without gpu_milli, tasks take whole GPUs")
+            self._assume("tasks without gpu_milli use whole GPUs")
             milli = WHOLE_MILLI
         if count and not 1 <= milli <= WHOLE_MILLI:
-            raise ValueError(f"gpu_milli: {milli} is not valid; from 1 to {WHOLE_MILLI}")
+            raise ValueError(f"gpu_milli: {milli} is not between 1 and {WHOLE_MILLI}")
         models = tuple(filter(None, map(str.strip, spec.split("|"))))
         amounts = _amount("cpu_milli", cpu, self._said), _amount("memory_mib", memory, self._said)
         return Demand(*amounts, count, milli if count else 0, models)
@@ -130,5 +130,5 @@ def _amount(name: str, text: str, said: Findings) -> int:
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
     if not 0 <= amount <= AMOUNT_MAX:
-        raise ValueError(f"{name}: {amount} is not valid; from 0 to {AMOUNT_MAX}")
+        raise ValueError(f"{name}: {amount} is not between 0 and {AMOUNT_MAX}")
     return amount

@@ -55,7 +55,7 @@ OPTIONAL = ("limit", "user", "start", "account", "partition", "resources", "memo
 ALLOCATED = COLUMNS["need"][:3]
 BESIDE = frozenset(chain(("jobname", "partition", "state", "exitcode"), *COLUMNS.values())) - set(COLUMNS["job"])
 """What sacct prints beside job ids; other programs write tables with these, too."""
-ADVICE = "; let sacct print with --parsable2, and with its first lines"
+ADVICE = "; run sacct with --parsable2 and without --noheader"
 _CPUS = re.compile(rf"(?:^|,)cpu=(\d{{1,{DIGITS_MAX}}})(?:,|$)")
 _NODES = re.compile(r"(?:^|,)node=(\d{1,9})(?:,|$)")
 _GPUS = re.compile(r"(?:^|,)gres/gpu(?::([\w.-]+))?=(\d{1,9})(?=,|$)")
@@ -86,10 +86,10 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
             reader = _Reader(said, table, decimal_ids)
             rows = table.read(reader.take)
         if reader.steps and not rows and reader.steps == reader.decimals:
-            said.assume("all its job ids end in .0: they are jobs, saved as decimal numbers, and no steps")
+            said.assume("all job IDs end in .0, so they are read as job IDs that were saved as decimals, not as steps")
             return read(decimal_ids=True)
         if reader.steps and not rows:
-            said.leave_out("steps of jobs, by the point in their ids", reader.steps)
+            said.leave_out("job steps, whose IDs contain a period", reader.steps)
         return rows
 
     rows = once(said, with_any_decimal(said, read))
@@ -112,9 +112,9 @@ class _Reader:
         self._decimal_ids = decimal_ids
         self._by_end = plain_name(table.names[table.places["run"]]) == "end"
         if self._by_end and table.places["start"] < 0:
-            raise BadTrace(said.path, "no column 'elapsed', and no 'start' beside 'end'")
+            raise BadTrace(said.path, "no column 'elapsed', and column 'end' requires column 'start'")
         if plain_name(table.names[table.places["need"]]) not in ALLOCATED:
-            said.assume("it has no AllocCPUS, so jobs are taken to have had the CPUs they asked for")
+            said.assume("there is no AllocCPUS column, so jobs are assumed to have received their requested CPUs")
 
     def take(self, row: Cells) -> Row | None:
         places = self._places
@@ -127,7 +127,7 @@ class _Reader:
         run_s = self._ran_s(row)
         need = self._cpus(row[places["need"]].strip()) or self._cpus(row[places["asked"]].strip())
         if run_s <= 0 or need <= 0:
-            never = "never ran, or has not ended" if self._by_end else "never ran"
+            never = "never ran, or has not finished" if self._by_end else "never ran"
             self._said.leave_out("no processors" if run_s > 0 else never)
             return None
         limit_s = self._limit_s(row[places["limit"]].strip()) if places["limit"] >= 0 else 0
@@ -154,8 +154,8 @@ class _Reader:
     def _check_width(self, row: Cells) -> None:
         width = len(self._names)
         if len(row) < width or any(row[width:]):
-            why = " (its separator in a name? then leave JobName out)" if len(row) > width else ""
-            raise ValueError(f"{len(row)} columns; the first line has {width}{why}")
+            why = " (if a job name contains the separator, omit JobName)" if len(row) > width else ""
+            raise ValueError(f"the row has {len(row)} columns, but the header has {width}{why}")
 
     def _ran_s(self, row: Cells) -> int:
         """How long a job ran; without a column for it, from its start to its end."""
@@ -174,7 +174,7 @@ class _Reader:
     def _count_of(self, text: str) -> int:
         count = self._said.whole(text)
         if not 0 <= count < 10**DIGITS_MAX:
-            raise ValueError(f"{text[:SHOWN]!r} is not valid; 0 or more")
+            raise ValueError(f"{text[:SHOWN]!r} is negative or too large")
         return count
 
     def _cpus(self, text: str) -> int:
@@ -185,7 +185,7 @@ class _Reader:
         try:
             return self._count_of(text)
         except ValueError:
-            raise ValueError(f"{text[:SHOWN]!r} is no number of CPUs") from None
+            raise ValueError(f"{text[:SHOWN]!r} is not a number of CPUs") from None
 
     def _seconds(self, text: str) -> int:
         """`ElapsedRaw` (seconds) or `Elapsed` ([days-]hours:minutes:seconds)."""
@@ -217,7 +217,7 @@ def _on_one_clock(jobs: Iterable[Job], said: Findings) -> Iterator[Job]:
         if before is not None and before.id < job.id and before.submit_s > job.submit_s:
             hour = job.submit_s // HOUR_S
             if hour == before.submit_s // HOUR_S != repeated and _clocks_repeat(job.submit_s):
-                said.assume(f"the clock was put back an hour before job {job.id} was submitted")
+                said.assume(f"the clock was set back by an hour before job {job.id} was submitted")
                 late_s, repeated = late_s + HOUR_S, hour
         before = job
         yield job._replace(submit_s=job.submit_s + late_s) if late_s else job

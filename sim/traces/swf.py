@@ -86,7 +86,7 @@ class _Reader:
             if job is not None:
                 append(job)
         if number > LINES_MAX:
-            raise BadTrace(self.path, f"more than {LINES_MAX} lines")
+            raise BadTrace(self.path, f"the file has more than {LINES_MAX} lines")
         self._take_parts()
 
     def _take_parts(self) -> None:
@@ -97,20 +97,25 @@ class _Reader:
         for number, line in self.parts:
             fields = line.split()
             if fields[0].isdigit() and int(fields[0]) in wholes:
-                self.bad.leave_out("parts of jobs that have a line of their own")
+                self.bad.leave_out("partial records of jobs that also have a summary line")
             elif (job := self._slowly(number, line, fields)) is not None:
                 self.workload.append(job)
 
     def result(self) -> BatchTrace:
         if not self.workload:
-            hint = "did sacct print it? Then without --noheader" if self.barred else "is it SWF? A CSV needs --mapping"
-            self.bad.refuse("no job that can run", hint if self.bad.count else "")
+            hint = (
+                "if this is sacct output, run sacct without --noheader"
+                if self.barred
+                else "if this is CSV and not SWF, add --mapping"
+            )
+            self.bad.refuse("no runnable job found", hint if self.bad.count else "")
         self.bad.good = len(self.workload) + len(self.left_out_ids)
         tell_unestimated(self.bad, self.unestimated, len(self.workload))
         in_use = most_at_once(self.ran)
         if in_use > self.processors:
             self.bad.assume(
-                f"its header says {self.processors} processors, but {in_use} were in use at once: taken are {in_use}"
+                f"the header specifies {self.processors} processors, but {in_use} were in use at once, so {in_use} are "
+                "simulated"
             )
             self.processors = in_use
         self.workload.sort()
@@ -161,7 +166,7 @@ class _Reader:
     ) -> Job | None:
         machine = self._machine(n)
         if allocated > machine or requested > machine:
-            self._leave("more processors than the machine has", job)
+            self._leave("request exceeds the cluster's processors", job)
             return None
         need = requested if requested > 0 else allocated
         if need <= 0 or run_s <= 0 or limit_s <= 0 or submit_s < 0:
@@ -184,7 +189,7 @@ class _Reader:
             self._leave("no submit time", job)
             return None
         if need > machine:
-            self._leave("more processors than the machine has", job)
+            self._leave("request exceeds the cluster's processors", job)
             return None
         if limit_s <= 0:
             self.unestimated += 1
@@ -192,13 +197,13 @@ class _Reader:
 
     def _machine(self, fields: int) -> int:
         if fields != FIELDS:
-            raise ValueError(f"{fields} fields; a job has {FIELDS}")
+            raise ValueError(f"the line has {fields} fields, but a job needs {FIELDS}")
         # Old logs of machines whose nodes have one processor say their nodes only.
         if not self.processors and self.nodes:
             self.processors = self.nodes
-            self.bad.assume(f"its header says how many nodes there are, and no processors: taken are {self.nodes}")
+            self.bad.assume(f"the header specifies nodes but not processors, so {self.nodes} processors are simulated")
         if not self.processors:
-            raise BadTrace(self.path, "its header does not say how many processors there are; give --processors")
+            raise BadTrace(self.path, "the header does not specify the number of processors; add --processors")
         return self.processors
 
     def _leave(self, why: str, job: int) -> None:
@@ -215,7 +220,7 @@ def _number(text: str) -> float:
         except ValueError:
             value = _spelled(text)
         if not isfinite(value):
-            raise ValueError(f"{text[:SHOWN]!r} is no number of seconds") from None
+            raise ValueError(f"{text[:SHOWN]!r} is not a finite number of seconds") from None
         return value
 
 

@@ -47,8 +47,8 @@ class Reachable(msgspec.Struct, frozen=True):
         if any(address.version == network.version and address in network for network in self.networks):
             return ""
         if address.is_loopback or str(address) in self.own():
-            return f"{address} is this host itself (notify.url_networks)"
+            return f"{address} is an address of this host and is not in notify.url_networks"
         special = address.is_link_local or address.is_multicast or address.is_unspecified or address.is_reserved
         if special or any(address.version == each.version and address in each for each in (*CLOUDS, *TRANSLATED)):
-            return f"{address} is no address of a server (notify.url_networks)"
+            return f"{address} is a special-purpose address and is not in notify.url_networks"
         return ""

@@ -49,12 +49,14 @@ def advice(asked: Mapping[str, Any], use: Use) -> list[str]:
     memory, cores = asked.get("memory_bytes", 0), asked.get("cpu_milli", 0) / 1000
     if use.peak_bytes and memory > 2 * use.peak_bytes and memory - use.peak_bytes > MEMORY_SPARED_MIN:
         had, used, enough = map(format_size, (memory, use.peak_bytes, max(64 << 20, int(use.peak_bytes * SPARE))))
-        lines.append(f"asked for {had} of memory, used {used}: {enough} would do")
+        lines.append(f"requested {had} of memory but used {used}: {enough} would be enough")
     busy = use.cpu_s / use.run_s if use.run_s else 0.0
     if cores >= 2 and use.longest_s >= 10 and busy < cores / 2:
-        lines.append(f"asked for {cores:g} cores, used {busy:.1f}: does it know how many it has?")
+        lines.append(
+            f"requested {cores:g} cores but used {busy:.1f}: check that the program is configured to use them all"
+        )
     limit_s = asked.get("time_limit_s")
     if limit_s and limit_s > LIMIT_S_MIN and use.longest_s * 4 < limit_s:
         had, ran = map(format_duration, (limit_s, use.longest_s))
-        lines.append(f"asked for {had}, ran {ran}: shorter jobs start sooner")
+        lines.append(f"requested a time limit of {had} but ran for {ran}: jobs with shorter limits start sooner")
     return lines

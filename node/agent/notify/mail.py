@@ -46,13 +46,13 @@ async def send(program: str | None, to: str, subject: str, lines: Sequence[str])
                 [path, "-i", "--", to], stdin=content, capture_stdout=True, capture_stderr=True, check=False
             )
     except trio.TooSlowError:
-        raise NotTold(f"{path} took longer than {TIMEOUT_S:g} s", later=True) from None
+        raise NotTold(f"{path} timed out after {TIMEOUT_S:g} s", later=True) from None
     except OSError as error:
-        raise NotTold(f"{path} can't be run: {error.strerror} (notify.sendmail)", later=False) from None
+        raise NotTold(f"cannot run {path} (notify.sendmail): {error.strerror}", later=False) from None
     if done.returncode:
         raise NotTold(_why(done), later=done.returncode == TRY_LATER)
 
 
 def _why(done: subprocess.CompletedProcess[bytes]) -> str:
     said = (done.stderr or done.stdout or b"").decode(errors="replace").strip().splitlines()
-    return f"exit code {done.returncode}: {said[-1] if said else 'it says nothing'}"
+    return f"exit code {done.returncode}: {said[-1] if said else 'no output'}"

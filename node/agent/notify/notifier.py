@@ -98,7 +98,7 @@ class Notifier:
         """Return what this host can't do for a job, "" for nothing."""
         if not spec.notify.mail or Path(program := self._settings.sendmail or mail.SENDMAIL).exists():
             return ""
-        told = f"nobody is sent a mail: this node has no {program} (notify.sendmail)"
+        told = f"no email will be sent: {program} does not exist on this node (notify.sendmail)"
         return JobWarning(told, WarningCode.NOBODY_TOLD)
 
     def check(self, spec: JobSpec, of_host: bool) -> None:
@@ -107,15 +107,20 @@ class Notifier:
         wanted, settings = spec.notify, self._settings
         if wanted.url:
             host = urlsplit(wanted.url).hostname or ""
-            why = "" if settings.urls else "this cluster calls no URLs (notify.urls)"
+            why = "" if settings.urls else "webhooks are disabled in this cluster (notify.urls)"
             with suppress(ValueError):  # it has a name, which is looked up when it is called
                 ip_address(host)
                 why = why or self._reachable.why_not(host)
             if why or (host == "localhost" and self._reachable.why_not("127.0.0.1")):
-                raise InvalidValue("notify.url", wanted.url, why or "another host than localhost (notify.url_networks)")
+                raise InvalidValue(
+                    "notify.url",
+                    wanted.url,
+                    (why and f"This URL is not allowed: {why}.")
+                    or "Use a host other than localhost, or ask an operator to allow it in notify.url_networks.",
+                )
         if not all(self._may_write(address, of_host) for address in wanted.addresses):
-            known = ", ".join(settings.mail_to or ()) or "nobody, but for operators and this host's own users"
-            raise InvalidValue("notify.mail", wanted.mail, f"mails go to {known} (notify.mail_to)")
+            known = ", ".join(settings.mail_to or ()) or "recipients chosen by operators and this host's users"
+            raise InvalidValue("notify.mail", wanted.mail, f"This node sends email only to {known} (notify.mail_to).")
 
     def _may_write(self, address: str, of_host: bool) -> bool:
         if self._settings.mail_to is None:
@@ -147,12 +152,14 @@ class Notifier:
         try:
             self.check(spec, of_host=True)
         except InvalidValue as error:  # what is allowed may have changed since
-            log.warning("may not be told", job=notice.job, why=str(error))
+            log.warning("notification not allowed", job=notice.job, why=str(error))
             return
         if jobs := self._jobs(JobFilter(ids=frozenset({notice.job}), tasks=ShownTasks.ALL)):
             owner = jobs[0].owner
             if not may_have_more(self._waiting[owner], self._waiting.total(), WAITING_MAX):
-                log.warning("too much is to be told at once", job=notice.job, owner=owner, occasion=occasion.value)
+                log.warning(
+                    "notification dropped: too many are pending", job=notice.job, owner=owner, occasion=occasion.value
+                )
                 return
             from node.api.schema import render  # imports all documents of the API, which only few jobs need
 
@@ -192,14 +199,18 @@ class Notifier:
             self._folder.mkdir(mode=0o700, exist_ok=True)
             paths = sorted(each for each in self._folder.iterdir() if not is_set_aside(each))[:WAITING_MAX]
         except OSError as error:
-            log.warning("what is to be told is not kept for the next agent", why=str(error))
+            log.warning(
+                "cannot access the notification directory, so notifications will not survive a restart", why=str(error)
+            )
             return []
         words = []
         for path in paths:
             try:
                 word = _decode(path.read_bytes())
             except OSError as error:
-                log.warning("left for the next agent to tell", path=str(path), why=str(error))
+                log.warning(
+                    "cannot read a notification, leaving it for the next agent start", path=str(path), why=str(error)
+                )
                 continue
             except msgspec.DecodeError as error:
                 set_aside_if_damaged(path, error)
@@ -220,7 +231,7 @@ class Notifier:
         try:
             await self._try(word, turns)
         except Exception:
-            log.exception("an error of this agent kept something from being told", about=word.key)
+            log.exception("notification failed with an internal error", about=word.key)
         self._waiting[word.owner] -= 1
         self._waiting += Counter()  # drops those that are 0
         with suppress(OSError):
@@ -233,9 +244,9 @@ class Notifier:
                     await self._send(word)
             except NotTold as error:
                 if not error.later or pause_s is None:
-                    log.warning("given up telling", to=word.to, about=word.key, why=str(error))
+                    log.warning("notification failed permanently", to=word.to, about=word.key, why=str(error))
                     return
-                log.info("not told yet", to=word.to, about=word.key, why=str(error))
+                log.info("notification failed, will retry", to=word.to, about=word.key, why=str(error))
             else:
                 return
             await trio.sleep(pause_s)

@@ -49,11 +49,11 @@ async def call(url: str, content: bytes, key: str, reachable: Reachable) -> None
                 ) as answer:
                     status = answer.status
     except trio.TooSlowError:
-        raise NotTold(f"no answer within {2 * TIMEOUT_S:g} s", later=True) from None
+        raise NotTold(f"no response within {2 * TIMEOUT_S:g} s", later=True) from None
     except (OSError, httpcore.NetworkError, httpcore.TimeoutException, httpcore.ProtocolError) as error:
         raise NotTold(str(error) or type(error).__name__, later=True) from None
     if status >= 300:
-        raise NotTold(f"it answers with status {status}", later=status in LATER)
+        raise NotTold(f"the server responded with status {status}", later=status in LATER)
 
 
 async def _trusted() -> ssl.SSLContext:

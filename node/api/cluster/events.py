@@ -42,18 +42,24 @@ _encode = msgspec.json.Encoder().encode
 @route(
     "GET /v1/events",
     OWNER,
-    Parameter("job", "integer", "events of this job", JOB_ID_MAX),
-    Parameter("node", "string", "of this node, and of tasks on it"),
-    Parameter("service", "string", "of this service and its instances"),
-    Parameter("kind", "string", "of these kinds: `task.ended,node`; `node` stands for all that begin with `node.`"),
-    Parameter("since", "moment", "from that moment on", UNIX_MAX_S),
+    Parameter("job", "integer", "only events of this job", JOB_ID_MAX),
+    Parameter("node", "string", "only events of this node and its tasks"),
+    Parameter("service", "string", "only events of this service and its instances"),
+    Parameter(
+        "kind",
+        "string",
+        "only these kinds, such as `task.ended,node`, where `node` matches all kinds that start with `node.`",
+    ),
+    Parameter("since", "moment", "only events at or after this time", UNIX_MAX_S),
     Parameter(
         "after",
         "string",
-        "events after an earlier answer: its header `X-Next-After` has the cursor. Any node goes on from it",
+        "the cursor from the `X-Next-After` header of an earlier response. It is valid on any node",
     ),
-    Parameter("limit", "integer", "the last so many, or with `since` or `after` the first", PAGE_MAX, 1, COUNT),
-    Parameter("follow", YES, "server-sent events, see below"),
+    Parameter(
+        "limit", "integer", "return the last N events, or the first N with `since` or `after`", PAGE_MAX, 1, COUNT
+    ),
+    Parameter("follow", YES, "stream server-sent events (see below)"),
     WAIT,
     answers=(Answer(list[EventDocument]), Answer(STREAM)),
     headers=PAGED,
@@ -120,11 +126,11 @@ def document(event: Event) -> EventDocument:
 def _filter(context: RequestContext) -> EventFilter:
     owner = context.owner_listed()
     if owner is None:
-        raise NotPermitted("only operators see what happens to others' jobs")
+        raise NotPermitted("Only operators can see the events of other users' jobs.")
     kinds = tuple(kind for kind in context.text("kind").split(",") if kind)
     for kind in kinds:
         if len(kinds) > KINDS_MAX or _KIND.fullmatch(kind) is None:
-            raise InvalidValue("kind", kind, "expected kinds such as task.ended or node, with commas between")
+            raise InvalidValue("kind", kind, "Use comma-separated event kinds, such as task.ended or node.")
     return EventFilter(
         owner=owner,
         job=context.integer("job"),

@@ -46,7 +46,7 @@ async def show(context: RequestContext) -> ClusterDocument:
     return ClusterDocument(name=context.services.cluster, decided=protection.place.now.version > 0, **status)
 
 
-@route("POST /v1/cluster/protection", admins="change where jobs' records are kept")
+@route("POST /v1/cluster/protection", admins="configure high availability")
 async def order(context: RequestContext, body: ProtectionOrder) -> ClusterDocument:
     """Have jobs survive the loss of their home, or not."""
     protection = _protection(context)
@@ -54,20 +54,20 @@ async def order(context: RequestContext, body: ProtectionOrder) -> ClusterDocume
         await protection.protect(body.hosts)
     else:
         await protection.release()
-    fate = "survive the loss of their home" if body.protected else "are kept by their home alone"
-    context.tell(NoticeKind.SETTING_CHANGED, f"jobs {fate} from now on")
+    fate = "replicated" if body.protected else "stored only on their home node"
+    context.tell(NoticeKind.SETTING_CHANGED, f"job records are now {fate}")
     return await show(context)
 
 
-@route("POST /v1/cluster/recovery", admins="go on without hosts that kept records")
+@route("POST /v1/cluster/recovery", admins="recover the cluster from a loss of quorum")
 async def recover(context: RequestContext) -> ClusterDocument:
     """Go on after most hosts that kept the records were lost for good."""
     await _protection(context).recover()
-    context.tell(NoticeKind.SETTING_CHANGED, "jobs' records go on without the hosts that are lost")
+    context.tell(NoticeKind.SETTING_CHANGED, "recovered the job records without the lost hosts")
     return await show(context)
 
 
 def _protection(context: RequestContext) -> Protection:
     if context.services.protection is None:
-        raise NotFound("this node only stands in for another one; ask another")
+        raise NotFound("This agent is only a failover for another node. Send the request to a different node.")
     return context.services.protection

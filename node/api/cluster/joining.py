@@ -16,7 +16,7 @@ from node.peers.joining.invitations import Invitations
 
 BODY_BYTES_MAX = 128 << 10
 VALID_S_MAX = 7 * 86_400.0
-NO_KEY = "this node has no cluster key (cluster.key_file), so nobody can join it"
+NO_KEY = "Hosts cannot join through this node, because it has no cluster key (cluster.key_file)."
 
 
 class InvitationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

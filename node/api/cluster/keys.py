@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 NEW = "new"
 KEY_ID = re.compile(r"[0-9a-f]{4}", re.ASCII)
-MAY = "see and change the cluster's keys"
+MAY = "view and change cluster keys"
 ORDERS = '{"add": "new"}, {"add": BASE64}, {"use": ID} or {"remove": ID}'
 
 _decode = msgspec.json.Decoder(dict[str, str]).decode
@@ -40,18 +40,20 @@ async def change(context: RequestContext) -> KeysDocument:
     order, value = _order(await context.body())
     if order == "add":
         key_id, table = await keys.add(None if value == NEW else _key(context, value))
-        context.tell(NoticeKind.KEYS_CHANGED, f"key {key_id} is added")
+        context.tell(NoticeKind.KEYS_CHANGED, f"added key {key_id}")
         return _answer(context, table, key_id)
     if KEY_ID.fullmatch(value) is None:
-        raise InvalidValue(order, "(not shown)", "expected a key's id, four hex digits such as 3fa9")
+        raise InvalidValue(order, "(not shown)", "Use a key ID of four hex digits, such as 3fa9.")
     table = await (keys.use if order == "use" else keys.remove)(value)
-    context.tell(NoticeKind.KEYS_CHANGED, f"key {value} {'seals from now on' if order == 'use' else 'is removed'}")
+    context.tell(
+        NoticeKind.KEYS_CHANGED, f"key {value} {'is now the primary key' if order == 'use' else 'was removed'}"
+    )
     return _answer(context, table, value)
 
 
 def _keys(context: RequestContext) -> KeyRotation:
     if context.services.keys is None:
-        raise NotFound("this node has no cluster key (cluster.key_file), so there is nothing to change")
+        raise NotFound("This node has no cluster key (cluster.key_file), so there are no keys to manage.")
     return context.services.keys
 
 
@@ -62,18 +64,21 @@ def _order(body: bytes) -> tuple[str, str]:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         orders = []
     if len(orders) != 1 or orders[0][0] not in ("add", "use", "remove"):
-        raise InvalidValue("body", "(not shown)", f"expected {ORDERS}")
+        raise InvalidValue("body", "(not shown)", f"Use {ORDERS}.")
     return orders[0]
 
 
 def _key(context: RequestContext, text: str) -> bytes:
     client = context.request.client
     if client is not None and client.host and not _is_loopback(client.host):
-        raise NotPermitted('a key may come by the local socket or loopback alone; order {"add": "new"} from afar')
+        raise NotPermitted(
+            "A key can be sent only over the local socket or loopback. "
+            'From another host, run `fofoca keys add --new` or send {"add": "new"}.'
+        )
     try:
         return parse_key(text)
     except ValueError:
-        raise InvalidValue("add", "(not shown)", f'expected "{NEW}" or 32 random bytes as base64') from None
+        raise InvalidValue("add", "(not shown)", f'Use "{NEW}" or 32 random bytes in base64.') from None
 
 
 def _is_loopback(host: str) -> bool:
@@ -89,5 +94,5 @@ def _answer(context: RequestContext, table: KeyTable, key_id: str = "") -> KeysD
     for member in context.services.members():
         name, state = str(member["name"]), str(member["state"])
         if name not in named and state != "left":
-            rows.append(NodeKeysDocument(name, None, (), f"not asked: it is {state}"))
+            rows.append(NodeKeysDocument(name, None, (), f"not contacted (state: {state})"))
     return KeysDocument(key_id, table.version, sorted(rows, key=lambda row: row.name), table.lacking)

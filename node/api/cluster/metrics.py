@@ -39,24 +39,28 @@ class NodeCollector:
         yield _gauge("build_info", "The agent's version.", 1, {"version": services.version, "node": services.node})
         yield from self._node()
         host = read_pressure()
-        yield _pressure("node_pressure_ratio", "something on the host", host)
+        yield _pressure("node_pressure_ratio", "a process on the host", host)
         yield _pressure("tasks_pressure_ratio", "one of the node's tasks", measures.pressure or host)
         yield from self._cluster()
         yield from self._protection()
         yield from self._queue()
         yield from self._standing()
         for name, count in measures.counts.items():
-            yield _counter(name, f"{name.replace('_', ' ').capitalize()} since the agent's start.", count)
+            yield _counter(name, f"{name.replace('_', ' ').capitalize()} since the agent started.", count)
         yield _histogram(
-            "container_start_seconds", "From the order to start to the running command.", measures.timings.starts
+            "container_start_seconds",
+            "Time from the start request until the container's command is running.",
+            measures.timings.starts,
         )
-        yield _histogram("ledger_commit_seconds", "Commits of the ledger.", measures.timings.commits)
+        yield _histogram("ledger_commit_seconds", "Duration of ledger commits.", measures.timings.commits)
         for prefix, numbers in (("gossip", measures.gossip), ("door", measures.door)):
             for name, value in numbers.items():
                 if name in GAUGES:
-                    yield _gauge(f"{prefix}_{GAUGES[name]}", f"Of the {prefix}, now.", value)
+                    yield _gauge(f"{prefix}_{GAUGES[name]}", f"Current value of {prefix} statistic {name}.", value)
                 else:
-                    yield _counter(f"{prefix}_{name}", f"Of the {prefix}, since the agent's start.", value)
+                    yield _counter(
+                        f"{prefix}_{name}", f"Total of {prefix} statistic {name} since the agent started.", value
+                    )
 
     def _node(self) -> Iterator[Metric]:
         services = self._services
@@ -69,49 +73,56 @@ class NodeCollector:
             amounts = getattr(own, name)
             yield _gauge(f"node_{name}_cpu_cores", f"Cores that the node {about}.", amounts.cpu_milli / 1000)
             yield _gauge(f"node_{name}_memory_bytes", f"Memory that the node {about}.", amounts.memory_bytes)
-        yield _gauge("node_permitted_cpu_cores", "Cores that the node may promise.", cores)
-        yield _gauge("node_permitted_memory_bytes", "Memory that the node may promise.", memory_bytes)
+        yield _gauge("node_permitted_cpu_cores", "Maximum cores that the node may commit.", cores)
+        yield _gauge("node_permitted_memory_bytes", "Maximum memory that the node may commit.", memory_bytes)
         yield _gauge("node_containers", "Containers on the node.", own.containers)
-        yield _gauge("node_accepting", "Whether the node takes new tasks.", int(own.accepting))
-        yield _gauge("node_draining", "Whether the node is being emptied.", int(own.draining))
-        yield _gauge("node_unfit", "Whether something keeps the node from its work.", int(bool(own.trouble)))
+        yield _gauge("node_accepting", "Whether the node accepts new tasks.", int(own.accepting))
+        yield _gauge("node_draining", "Whether the node is draining.", int(own.draining))
+        yield _gauge(
+            "node_unfit", "Whether the node reports a problem that prevents some of its work.", int(bool(own.trouble))
+        )
 
     def _cluster(self) -> Iterator[Metric]:
         states = Counter(node_documents.host_states(self._services).values())
-        about = "Nodes by state, as this one sees them."
+        about = "Number of nodes by state, as seen by this node."
         yield _by("state", "members", about, {state: states[state] for state in node_documents.STATES})
 
     def _protection(self) -> Iterator[Metric]:
         if self._services.protection is None:
             return
         status = self._services.protection.status()
-        about = "More hosts that may be lost without losing a job."
+        about = "Number of additional hosts that can fail without losing a job."
         yield _gauge("hosts_that_may_be_lost", about, status.hosts_that_may_be_lost)
-        yield _gauge("protected", "Whether jobs are to survive the loss of their home.", int(status.protected))
+        yield _gauge("protected", "Whether the cluster is configured to be highly available.", int(status.protected))
 
     def _queue(self) -> Iterator[Metric]:
         """Only the queue's leader has its numbers; other nodes say that they don't lead."""
         jobs = self._services.jobs
         leads = jobs.machine.leader == self._services.node
-        yield _gauge("queue_leader", "Whether this node orders the waiting jobs.", int(leads))
+        yield _gauge("queue_leader", "Whether this node is the queue leader.", int(leads))
         if not leads:
             return
         line = jobs.machine.queue_length(trio.current_time())
         yield _gauge("queue_jobs", "Jobs in the queue.", line.queued)
-        yield _gauge("queue_blocked_jobs", "Jobs over a limit, or that no node can take.", line.known - line.queued)
-        about = "For how long the oldest job in the queue has waited."
+        yield _gauge(
+            "queue_blocked_jobs", "Jobs that exceed a limit or that no node can run.", line.known - line.queued
+        )
+        about = "Wait time of the oldest job in the queue."
         yield _gauge("queue_oldest_wait_seconds", about, line.oldest_wait_s)
-        about = "For how long the oldest job has waited that there is room for; 0 if there is none."
+        about = "Wait time of the oldest job for which there is free capacity, or 0 if there is none."
         yield _gauge("queue_startable_wait_seconds", about, line.startable_wait_s)
 
     def _standing(self) -> Iterator[Metric]:
         """Every node reports all services, so that none is missing while its keeper is away."""
         states = Counter(map(_state, self._services.services.all_of("")))
-        about = "Services by state, as this node sees them; down: no instance serves, unproven: none ever did."
+        about = (
+            "Number of services by state, as seen by this node. down: no instance is ready. "
+            "unproven: no instance has ever been ready."
+        )
         yield _by("state", "services", about, {state: states[state] for state in SERVICE_STATES})
 
 
-AMOUNTS = {"capacity": "has", "allocatable": "offers to tasks", "committed": "has promised", "used": "uses"}
+AMOUNTS = {"capacity": "has", "allocatable": "offers to tasks", "committed": "has committed", "used": "uses"}
 """The amounts reported for each node, with the verb that describes them."""
 GAUGES = {
     "health": "health_score",
@@ -125,7 +136,7 @@ GAUGES = {
 
 def _pressure(name: str, waiting: str, percent: Pressure | None) -> Metric:
     """How much is waited for, by resource, where the kernel tells (PSI)."""
-    about = f"Share of the last 10 s in which {waiting} waited for the resource."
+    about = f"Fraction of the last 10 s in which {waiting} waited for the resource."
     shares = {resource: waited / 100 for resource, waited in asdict(percent).items()} if percent is not None else {}
     return _by("resource", name, about, shares)
 
@@ -194,7 +205,7 @@ class Monitoring:
         own = node_documents.document(services, services.node)
         why = []
         if own is None or own.state not in node_documents.REACHABLE_STATES or not own.allocatable.cpu_milli:
-            why.append("it has not joined its cluster yet")
+            why.append("the node has not joined its cluster yet")
         elif own.trouble:
             why.append(own.trouble)
         return JSONResponse({"ready": not why, "why": why}, status_code=503 if why else 200)

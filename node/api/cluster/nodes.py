@@ -27,7 +27,7 @@ from scheduler.snapshot import JOBS_PER_PAGE_MAX, NodeSnapshot
 
 NAMED_MAX = 5
 DEADLINE_MAX_S = 366 * 86_400.0
-REASON = Parameter("reason", "string", "why, for those who ask later")
+REASON = Parameter("reason", "string", "reason to record with the change")
 
 
 class AcceptingBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -68,7 +68,7 @@ async def show(context: RequestContext) -> NodeDocument:
     document = node_documents.document(context.services, name)
     if document is None:
         names = (node.name for node in context.services.jobs.machine.nodes())
-        raise NotFound(f"no node {shorten(name)} in this cluster{did_you_mean(name, names)}")
+        raise NotFound(f"Node {shorten(name)} not found{did_you_mean(name, names) or '.'}")
     return document
 
 
@@ -81,11 +81,14 @@ async def remove(context: RequestContext) -> Any:
     name, services = context.path("name"), context.services
     state = node_documents.state_of(services, name)
     if not state:
-        raise NotFound(f"no node {shorten(name)} in this cluster{did_you_mean(name, services.member_states())}")
+        raise NotFound(f"Node {shorten(name)} not found{did_you_mean(name, services.member_states()) or '.'}")
     if state not in GONE and (node := node_documents.document(services, name)) is not None and node.stand_in:
         return await at_node(context, lambda: _end_stand_in(services))
     if state not in GONE:
-        raise NotNow(f"{name} is {state}: its containers may run on; type there: fofoca node shutdown --for-good")
+        raise NotNow(
+            f"Cannot remove {name}: it is {state}, and its containers may still be running. "
+            "Run `fofoca node shutdown --for-good` on that host."
+        )
     services.remove_member(name)
     return MemberDocument(name=name, state=node_documents.state_of(services, name))
 
@@ -93,12 +96,12 @@ async def remove(context: RequestContext) -> Any:
 async def _end_stand_in(services: Services) -> MemberDocument:
     """Have this agent leave, if it is a stand-in that no job needs any more."""
     if services.end_stand_in is None:
-        raise NotNow(f"{services.node} is back")
+        raise NotNow(f"Cannot remove {services.node}: it has rejoined the cluster.")
     unfinished = JobFilter(states=frozenset(state for state in State if not state.final), limit=NAMED_MAX)
     if ids := ", ".join(str(job.id) for job in services.jobs.machine.jobs(unfinished)):
         raise NotNow(
-            f"{services.node} is lost, and a stand-in carries on its jobs, such as {ids}; wait for their ends, cancel "
-            "them, or move services' instances to other homes by `fofoca service restart`"
+            f"Cannot remove {services.node}: a failover node is still managing its jobs, such as {ids}. Wait for them "
+            "to finish, cancel them, or move service instances to other home nodes with `fofoca service restart`."
         )
     services.end_stand_in()
     return MemberDocument(name=services.node, state="left")
@@ -116,7 +119,7 @@ async def cordon(context: RequestContext) -> NodeOrderDocument:
     return await _accept(context, False, context.text("reason"))
 
 
-@route("POST /v1/nodes/{name}/uncordon", at=at_node, status=202, operators="cordon a node")
+@route("POST /v1/nodes/{name}/uncordon", at=at_node, status=202, operators="uncordon a node")
 async def uncordon(context: RequestContext) -> NodeOrderDocument:
     """Have a node take tasks again. This ends a drain, too."""
     return await _accept(context, True)
@@ -136,7 +139,7 @@ async def _accept(context: RequestContext, accepting: bool, reason: str = "") ->
 @route(
     "POST /v1/nodes/{name}/drain",
     REASON,
-    Parameter("deadline_s", "number", "seconds that batch tasks have to end by themselves", DEADLINE_MAX_S),
+    Parameter("deadline_s", "number", "seconds for which batch tasks may continue to run", DEADLINE_MAX_S),
     at=at_node,
     status=202,
     operators="drain a node",
@@ -149,7 +152,7 @@ async def drain(context: RequestContext) -> DrainedDocument:
     specs = ((each.owner, each.spec) for each in stranded)
     services = Counter((owner, spec.service.name if spec.service is not None else spec.name) for owner, spec in specs)
     warnings = [
-        f"no other node has room now for {owner}'s {name} ({count} to move): it stops, and waits for room"
+        f"no other node has capacity for {owner}'s {name} ({count} to move), so it will stop and wait for capacity"
         for (owner, name), count in services.items()
     ]
     return DrainedDocument(node=context.services.node, accepting=False, draining=True, warnings=warnings)
@@ -157,10 +160,10 @@ async def drain(context: RequestContext) -> DrainedDocument:
 
 @route(
     "GET /v1/nodes/{name}/snapshot",
-    Parameter("after", "integer", "the job that the page before ended with", JOB_ID_MAX),
-    Parameter.up_to("count", "so many jobs at most", JOBS_PER_PAGE_MAX),
+    Parameter("after", "integer", "the last job ID of the previous page", JOB_ID_MAX),
+    Parameter.up_to("count", "maximum number of jobs", JOBS_PER_PAGE_MAX),
     at=at_node,
-    operators="copy what a node knows",
+    operators="take a snapshot of a node",
 )
 async def snapshot(context: RequestContext) -> NodeSnapshot:
     """Return a page of a node's unfinished jobs and of what it holds, for those who plan."""
@@ -172,8 +175,8 @@ async def snapshot(context: RequestContext) -> NodeSnapshot:
 @route(
     "GET /v1/nodes/{name}/history",
     OWNER,
-    Parameter("after", "string", "the task that the page before ended with: 1001.41"),
-    Parameter.up_to("count", "so many tasks at most", TASKS_PER_PAGE_MAX),
+    Parameter("after", "string", "the last task of the previous page, such as 1001.41"),
+    Parameter.up_to("count", "maximum number of tasks", TASKS_PER_PAGE_MAX),
     at=at_node,
 )
 async def history(context: RequestContext) -> EndedPage:
@@ -189,15 +192,17 @@ async def history(context: RequestContext) -> EndedPage:
 def _position(text: str) -> tuple[int, int]:
     job, _, index = text.partition(".")
     if not (text.isascii() and job.isdigit() and index.isdigit() and len(text) <= 32):
-        raise InvalidValue("after", text, "expected JOB.INDEX, such as 12001.0")
+        raise InvalidValue("after", text, "Use JOB.INDEX, such as 12001.0.")
     return int(job), int(index)
 
 
-@route("GET /v1/node/backup", answers=(Answer("application/vnd.sqlite3"),), admins="copy a node's ledger")
+@route("GET /v1/node/backup", answers=(Answer("application/vnd.sqlite3"),), admins="back up a node's ledger")
 async def backup(context: RequestContext) -> Response:
     """Return this node's ledger, as it is now."""
     services = context.services
     backups = services.backups()
     if backups is None:
-        raise NotNow(f"the record of {services.node} is in etcd: `etcdctl snapshot save FILE` makes a backup of it")
+        raise NotNow(
+            f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `etcdctl snapshot save FILE`."
+        )
     return StreamingResponse(await backups.make(), media_type="application/vnd.sqlite3")

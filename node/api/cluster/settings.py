@@ -58,13 +58,13 @@ async def show(context: RequestContext) -> list[dict[str, Any]]:
     "PUT /v1/settings/{kind}/{name}",
     answers=(Answer(DOCUMENTS),),
     takes=BODIES,
-    operators="change the cluster's settings",
+    operators="change cluster settings",
 )
 async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
     """Change a setting as a whole."""
     kind, name = context.path("kind"), context.path("name")
     if kind not in KINDS:
-        raise InvalidValue("kind", kind, f"expected one of {', '.join(KINDS)}")
+        raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
     value = setting(kind, body)
     if isinstance(value, VolumeRoom):
         await context.services.volumes.set_room(name, value)
@@ -74,13 +74,13 @@ async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
     return document(f"{kind}/{name}", value)
 
 
-@route("DELETE /v1/settings/{kind}/{name}", status=202, operators="change the cluster's settings")
+@route("DELETE /v1/settings/{kind}/{name}", status=202, operators="change cluster settings")
 async def remove(context: RequestContext) -> SettingNameDocument:
     """Remove a setting."""
     name = f"{context.path('kind')}/{context.path('name')}"
     known = _all(context)
     if name not in known:
-        raise NotFound(f"{name} is not set{did_you_mean(name, known)}")
+        raise NotFound(f"Setting {name} not found{did_you_mean(name, known) or '.'}")
     if isinstance(known[name], VolumeRoom):
         await context.services.volumes.set_room(context.path("name"), None)
         context.tell(NoticeKind.SETTING_REMOVED, f"{name} is removed")
@@ -98,7 +98,7 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeRoom:
     known = KINDS[kind].__struct_fields__
     unknown = next((field for field in body if field not in known), None)
     if unknown is not None:
-        raise InvalidValue(unknown, body[unknown], f"known: {', '.join(known)}")
+        raise InvalidValue(unknown, body[unknown], f"There is no such field. Valid fields: {', '.join(known)}.")
     if "constraints" in body:
         parsed = (parse_constraints(str(each), NODE_LIST_LENGTH_MAX) for each in body["constraints"])
         body = body | {"constraints": [one for each in parsed for one in each]}
@@ -107,7 +107,7 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeRoom:
     except msgspec.ValidationError as error:
         text, _, path = str(error).partition(" - at `$.")
         field = path.rstrip("`") or text.partition("field `")[2].rstrip("`") or kind
-        raise InvalidValue(field, body.get(field), text[:1].lower() + text[1:]) from None
+        raise InvalidValue(field, body.get(field), text.rstrip(".") + ".") from None
     return value
 
 

@@ -41,13 +41,13 @@ async def revoke(context: RequestContext) -> RevokedTokenDocument:
     """
     id_ = context.path("token")
     if ID.fullmatch(id_) is None:
-        raise InvalidValue("token", "(not shown)", "expected the id that `fofoca token list` shows: 12 hex digits")
+        raise InvalidValue("token", "(not shown)", "Use the ID of 12 hex digits that `fofoca token list` shows.")
     tokens = await _everywhere(context)
     token = next((each for each in tokens if each.id == id_), None)
     if token is None and not context.principal.admin:
         if context.missing:
-            raise PeerUnreachable(min(context.missing), f"it may alone know whose token {id_} is")
-        raise NotFound(f"no token of yours with the id {id_} has been used; administrators can revoke it")
+            raise PeerUnreachable(min(context.missing), f"it may be the only node that has seen token {id_}")
+        raise NotFound(f"You have not used a token with ID {id_}. Ask an administrator to revoke it.")
     token = token or _unseen(id_)
     silent = await _register(context).revoke(id_, token.expires_unix_s)
     running = await workloads(context, token.name) if token.name else msgspec.UNSET

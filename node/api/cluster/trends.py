@@ -50,8 +50,8 @@ async def _at_named(context: RequestContext, answer: Answering) -> Any:
 
 @route(
     "GET /v1/trends",
-    Parameter("node", "string", "of this node alone"),
-    Parameter("span", tuple(SPANS), "the last 3 hours, a day or a week"),
+    Parameter("node", "string", "only this node"),
+    Parameter("span", tuple(SPANS), "the period: the last 3 hours, day or week"),
     at=_at_named,
 )
 async def show(context: RequestContext) -> TrendDocument:

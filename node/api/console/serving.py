@@ -63,7 +63,7 @@ def routes() -> list[Route]:
     def serve(request: Request) -> Response:
         # A name is looked up, never joined to a folder: there is no path that could lead elsewhere.
         file = files.get(request.path_params["name"] or INDEX)
-        return Response("nothing here\n", 404, HEADERS, "text/plain") if file is None else _answer(request, file)
+        return Response("Not found\n", 404, HEADERS, "text/plain") if file is None else _answer(request, file)
 
     return [
         Route("/", _to_console),

@@ -75,7 +75,7 @@ class Authenticator:
     def verify(self, token: str) -> Principal:
         """Return the principal of a token. Raises BadToken, on a node without keys for every token."""
         if self._ring is None:
-            raise MalformedToken("this node has no cluster key, so no token is any good here")
+            raise MalformedToken("This node has no cluster key, so it cannot verify tokens.")
         self._follow(self._ring)
         principal = self._verify(token)
         self.check_not_suspended(principal)
@@ -103,7 +103,7 @@ class Authenticator:
                 del self._answering[scope]
         if scope.cancelled_caught:
             self.verify(token)
-            raise RevokedToken("the token opened nothing for a moment; ask again")
+            raise RevokedToken("The token was temporarily invalid. Retry the request.")
 
     async def watch(self) -> None:
         """Check the tokens of long answers until cancelled: a token may be revoked, expire or lose its key."""
@@ -144,7 +144,7 @@ class Authenticator:
         claims = self._tokens.read(token, now)
         if self._register is not None:
             if self._register.revoked(claims.id):
-                raise RevokedToken(f"the token (id {claims.id}) is revoked; ask an administrator for a new one")
+                raise RevokedToken(f"Token {claims.id} has been revoked. Ask an administrator for a new token.")
             if self._register.saw(claims):
                 self._first_seen(claims)
         principal = Principal(claims.name, claims.role, token=claims.id)
@@ -157,19 +157,22 @@ class Authenticator:
 def _bearer(headers: Mapping[str, str]) -> str:
     scheme, _, token = headers.get("authorization", "").partition(" ")
     if scheme.lower() != "bearer" or not token:
-        raise MalformedToken("expected a header `Authorization: Bearer TOKEN` (`fofoca token create` makes tokens)")
+        raise MalformedToken(
+            "The request has no `Authorization: Bearer TOKEN` header. Create a token with `fofoca token create NAME`."
+        )
     return token.strip()
 
 
 def _local(account: HostUser | None, uid: object) -> Principal:
     if account is None:
         raise NotPermitted(
-            f"the account with uid {uid} may not use this node without a token; its operator says who may (host.users)"
+            f"The account with UID {uid} needs a token to use this node. "
+            "An operator can allow the account in host.users."
         )
     try:
         name = check_user_name(account.name)
     except InvalidValue as error:
-        raise NotPermitted(f"the account can't be a user of the cluster: {error}") from None
+        raise NotPermitted(f"This account cannot be a user of the cluster: {error}") from None
     return Principal(name, Role.ADMIN if account.uid in (0, os.geteuid()) else Role.USER, account)
 
 
@@ -178,9 +181,9 @@ def check_local(headers: Mapping[str, str]) -> None:
     host = headers.get("host", "")
     origin = headers.get("origin")
     if origin is not None and origin.partition("://")[2] != host:
-        raise NotPermitted("requests of foreign web pages are not taken")
+        raise NotPermitted("Cross-origin requests are not allowed.")
     if not _is_local_name(host):
-        raise NotPermitted("a node without a cluster key answers only to localhost and addresses")
+        raise NotPermitted("A node without a cluster key accepts requests only for localhost or an IP address.")
 
 
 def _is_local_name(host: str) -> bool:

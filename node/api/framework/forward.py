@@ -57,7 +57,7 @@ RECORDED = ("/v1/jobs", "/v1/jobs/{id}", "/v1/jobs/{id}/explain", "/v1/jobs/{id}
 
 def job_id(text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 19 and 0 < int(text) <= JOB_ID_MAX):
-        raise InvalidValue("id", text, "expected a job's id, a whole number such as 12001")
+        raise InvalidValue("id", text, "Use a job ID, which is a whole number such as 12001.")
     return int(text)
 
 
@@ -74,7 +74,9 @@ def chosen_tasks(context: RequestContext) -> Ranges:
     if element is None:
         return parse_ranges(text, "tasks") if text else ()
     if text:
-        raise UnknownJob(f"no job {word}.{text}")  # its owner was not checked yet, so the error may not tell more
+        raise UnknownJob(
+            f"Job {word}.{text} not found."
+        )  # its owner was not checked yet, so the error may not tell more
     return ((element[1], element[1]),)
 
 
@@ -102,8 +104,8 @@ def known_home(services: Services, wanted: int) -> str:
     home = home_of(services, wanted)
     if home is None:
         if absent := home_named(services, wanted):
-            raise HomeAway(absent, wanted, "it has not been heard of lately")
-        raise UnknownJob(f"no job {wanted}: no node of this cluster has the number {home_number(wanted)}")
+            raise HomeAway(absent, wanted, "it has not been seen recently")
+        raise UnknownJob(f"Job {wanted} not found: no node in this cluster has issued this ID.")
     return home
 
 
@@ -126,7 +128,7 @@ async def at_home(context: RequestContext, answer: Answering, wait_s: float = 0.
         context.job = visible(services, context.principal, (services.jobs.machine.element(wanted) or (wanted,))[0])
         return await answer()
     if context.forwarded:
-        raise ForeignJob(f"node {services.node} is not the home of job {wanted}")
+        raise ForeignJob(f"Node {services.node} is not the home node of job {wanted}.")
     home = known_home(services, wanted)
     patience_s = FAN_OUT_TIMEOUT_S if services.member_state(home) in GONE else FORWARD_TIMEOUT_S
     try:
@@ -145,7 +147,7 @@ def visible(services: Services, caller: Principal, wanted: int) -> JobView:
         if job.owner == caller.name or caller.operator:
             return job
     # One text for both: a foreign job must look like none.
-    raise UnknownJob(f"no job {wanted}")
+    raise UnknownJob(f"Job {wanted} not found.")
 
 
 async def is_there(context: RequestContext, home: str, wanted: int) -> bool:
@@ -170,10 +172,10 @@ async def at_node(context: RequestContext, answer: Answering, name: str | None =
         and context.services.peers.address_of(name) is None
         and context.services.jobs.machine.node_status(name)
     ):
-        raise PeerUnreachable(name, "it was there before, and has not been heard of lately")
+        raise PeerUnreachable(name, "it was a member earlier but has not been seen recently")
     if context.forwarded or context.services.peers.address_of(name) is None:
         close = did_you_mean(name, (str(member["name"]) for member in context.services.members()))
-        raise NotFound(f"no node {shorten(name)} in this cluster{close}")
+        raise NotFound(f"Node {shorten(name)} not found{close or '.'}")
     return _response(await _ask(context, name, METHOD, FORWARD_TIMEOUT_S))
 
 
@@ -211,7 +213,9 @@ async def at_keeper(
         if context.forwarded or keeper == context.services.node:
             return await answer()
         method = WAITING_METHOD if wait_s else METHOD
-        trouble = PeerUnreachable(keeper, "it keeps this service, and is away or of a release without services")
+        trouble = PeerUnreachable(
+            keeper, "it is this service's controller, and is unreachable or runs a release without services"
+        )
         if services.machine.keeps_services(keeper):
             try:
                 return _response(await _ask(context, keeper, method, patience_s, path=path))
@@ -299,7 +303,7 @@ async def _ask(
             raise
         return recorded
     except msgspec.DecodeError:
-        raise PeerRefused(node, "its answer to a forwarded request can't be read") from None
+        raise PeerRefused(node, "its response to a forwarded request cannot be decoded") from None
 
 
 async def answer_for(services: Services, home: str, request: ForwardedRequest) -> ForwardedResponse | None:

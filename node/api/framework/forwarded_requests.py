@@ -51,9 +51,11 @@ def receiver(app: ASGIApp) -> Callable[[str, bytes], Awaitable[bytes]]:
         try:
             request = _decode_request(payload)
         except msgspec.DecodeError:
-            raise InvalidValue("request", "", "expected a forwarded request of this version") from None
+            raise InvalidValue(
+                "request", "", "The forwarded request does not have the format of this version."
+            ) from None
         if not request.path.startswith(PREFIX):
-            raise NotFound(f"{request.path[:80]!r} is not forwarded")
+            raise NotFound(f"Requests for {request.path[:80]!r} cannot be forwarded.")
         return _encode(await carry_out(app, request))
 
     return handle

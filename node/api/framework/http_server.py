@@ -86,7 +86,7 @@ class HttpServer:
         except ImportError:
             raise
         except Exception:
-            log.exception("a request failed")
+            log.exception("request failed")
         if not exchange.begun:
             await exchange.send({"type": "http.response.start", "status": 500, "headers": [(b"content-length", b"0")]})
             await exchange.send({"type": "http.response.body"})
@@ -166,7 +166,7 @@ class _Exchange:
                 self._gone = not await self._stream.more()
         except Refused as refusal:
             self._last = True
-            raise InvalidValue("body", "", f"expected one as HTTP/1.1 has it: {refusal.detail}") from None
+            raise InvalidValue("body", "", f"The body is not valid HTTP/1.1: {refusal.detail.rstrip('.')}.") from None
         self.piece = piece
 
     async def swallow(self) -> None:
@@ -208,7 +208,7 @@ class _Exchange:
             fields.append((b"connection", b"keep-alive"))
         head = b"\r\n".join([b"HTTP/1.1 %d " % status, *[b"%b: %b" % field for field in fields]])
         if len(read_raw_head(head)[1]) != len(fields):  # a value with a line of its own
-            raise ValueError(f"the answer has a header that is none: {fields}")
+            raise ValueError(f"The response has an invalid header: {fields}")
         return head + b"\r\n\r\n"
 
     def _framed(self, body: bytes, more: bool) -> bytes:

@@ -46,7 +46,7 @@ class Parameter(NamedTuple):
         if text is None:
             return self.values[0]
         if text not in self.values:
-            raise InvalidValue(self.name, text, f"expected one of {', '.join(self.values)}")
+            raise InvalidValue(self.name, text, f"Use one of {', '.join(self.values)}.")
         return text
 
     def integer(self, text: str | None) -> int:
@@ -65,17 +65,17 @@ class Parameter(NamedTuple):
             number = math.nan
         high = math.inf if self.high is None else self.high
         if not self.low <= number <= high:
-            raise InvalidValue(self.name, text, f"expected seconds, from {self.low} to {high:g}")
+            raise InvalidValue(self.name, text, f"Use a number of seconds from {self.low} to {high:g}.")
         return number
 
 
 YES = ("0", "1")
-WAIT = Parameter("wait_s", "number", "seconds to wait for what is asked about; 60 at most")
+WAIT = Parameter("wait_s", "number", "seconds to wait for the result, at most 60")
 TASK = Parameter("task", "integer", "the index of a task", TASK_INDEX_MAX)
-STRICT = Parameter("strict", YES, "refuse what would wait for more than room")
-TASKS = Parameter("tasks", "string", "these tasks of an array alone: 0-24,30")
-OWNER = Parameter("owner", "string", "only this user's")
-OF_USER = Parameter("owner", "string", "whose it is, for operators; left out: the caller's")
+STRICT = Parameter("strict", YES, "reject the job if it would stay pending for a reason other than capacity")
+TASKS = Parameter("tasks", "string", "only these tasks of an array, such as 0-24,30")
+OWNER = Parameter("owner", "string", "only this user's items")
+OF_USER = Parameter("owner", "string", "the owner, which defaults to the caller. Only operators can name another user")
 
 
 def with_moments(query: bytes, known: Sequence[Parameter], now_unix_s: float) -> bytes:
@@ -97,7 +97,7 @@ def _seconds_since_1970(name: str, text: str, now_unix_s: float) -> str:
 
 def whole_number(name: str, text: str, low: int, high: int) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 30 and low <= int(text) <= high):
-        raise InvalidValue(name, text, f"expected a whole number from {low} to {high}")
+        raise InvalidValue(name, text, f"Use a whole number from {low} to {high}.")
     return int(text)
 
 
@@ -130,7 +130,7 @@ def check(given: Iterable[tuple[str, str]], known: Sequence[Parameter]) -> None:
 def refusal(name: str, value: str, known: Sequence[Parameter]) -> InvalidValue:
     """Return the error for a parameter that a request which changes something does not know."""
     names = ", ".join(parameter.name for parameter in known)
-    return InvalidValue(name, value, f"there is no such parameter; known here: {names or 'none'}")
+    return InvalidValue(name, value, f"There is no such parameter. Valid parameters: {names or 'none'}.")
 
 
 def as_header(names: Sequence[str]) -> str:

@@ -61,40 +61,40 @@ class MethodNotAllowed(Exception):
     """The path is there, but not for this method."""
 
     def __init__(self, method: str, allowed: list[str]) -> None:
-        super().__init__(f"{method} is not possible here; possible: {', '.join(allowed)}")
+        super().__init__(f"Method {method} is not allowed for this path. Use {', '.join(allowed)}.")
         self.allowed = allowed
 
 
 _KINDS: list[tuple[type[Exception], int, str, str]] = [
-    (UnknownImage, 400, "unknown-image", "No such image"),
-    (InvalidValue, 400, "invalid-value", "A value can't be taken"),
-    (InvalidSpec, 400, "invalid-value", "A value can't be taken"),
-    (UserSuspended, 403, "not-permitted", "Not yours to do"),
-    (BadToken, 401, "bad-token", "Who calls?"),
-    (BadSeal, 401, "bad-seal", "Not of this cluster"),
-    (NotPermitted, 403, "not-permitted", "Not yours to do"),
+    (UnknownImage, 400, "unknown-image", "Image not found"),
+    (InvalidValue, 400, "invalid-value", "Invalid value"),
+    (InvalidSpec, 400, "invalid-value", "Invalid value"),
+    (UserSuspended, 403, "not-permitted", "Permission denied"),
+    (BadToken, 401, "bad-token", "Authentication required"),
+    (BadSeal, 401, "bad-seal", "Node authentication failed"),
+    (NotPermitted, 403, "not-permitted", "Permission denied"),
     (ForOperators, 403, "not-permitted", "Not yours to do"),
-    (UnknownJob, 404, "unknown-job", "No such job"),
-    (UnknownService, 404, "unknown-service", "No such service"),
+    (UnknownJob, 404, "unknown-job", "Job not found"),
+    (UnknownService, 404, "unknown-service", "Service not found"),
     (UnknownSchedule, 404, "not-found", "Not found"),
     (NotFound, 404, "not-found", "Not found"),
-    (MethodNotAllowed, 405, "method-not-allowed", "Not this way"),
-    (trio.TooSlowError, 408, "too-slow", "The request came too slowly"),
-    (WouldWait, 409, "would-wait", "It would wait"),
-    (NotNow, 409, "not-possible", "Not possible now"),
-    (NotPossible, 409, "not-possible", "Not possible now"),
-    (KeysNotSettled, 409, "keys-not-settled", "The nodes' keys differ"),
-    (TooLarge, 413, "too-large", "Too large"),
-    (PeerRefused, 502, "node-refused", "Another node refused"),
-    (PeerUnreachable, 503, "node-unreachable", "Another node can't be reached"),
-    (Busy, 503, "busy", "Too much at once"),
-    (LedgerAway, 503, "ledger-away", "The ledger is out of reach"),
-    (DiskFull, 507, "disk-full", "No space left"),
-    (ImageInUse, 409, "image-in-use", "The image is in use"),
-    (FetchInterrupted, 503, "node-unreachable", "Another node can't be reached"),
-    (ImageError, 400, "bad-image", "An image that can't be taken"),
-    (OwnerOverloaded, 429, "busy", "Too much of one owner"),
-    (Overloaded, 503, "busy", "Too much at once"),
+    (MethodNotAllowed, 405, "method-not-allowed", "Method not allowed"),
+    (trio.TooSlowError, 408, "too-slow", "Request timeout"),
+    (WouldWait, 409, "would-wait", "Job would stay pending"),
+    (NotNow, 409, "not-possible", "Conflict with the current state"),
+    (NotPossible, 409, "not-possible", "Conflict with the current state"),
+    (KeysNotSettled, 409, "keys-not-settled", "Cluster keys differ between nodes"),
+    (TooLarge, 413, "too-large", "Request too large"),
+    (PeerRefused, 502, "node-refused", "Request rejected by another node"),
+    (PeerUnreachable, 503, "node-unreachable", "Node unreachable"),
+    (Busy, 503, "busy", "Node overloaded"),
+    (LedgerAway, 503, "ledger-away", "Ledger unavailable"),
+    (DiskFull, 507, "disk-full", "Disk full"),
+    (ImageInUse, 409, "image-in-use", "Image in use"),
+    (FetchInterrupted, 503, "node-unreachable", "Node unreachable"),
+    (ImageError, 400, "bad-image", "Invalid image"),
+    (OwnerOverloaded, 429, "busy", "Per-user limit exceeded"),
+    (Overloaded, 503, "busy", "Node overloaded"),
     (CallerError, 400, "refused", "Refused"),
     (ForeignJob, 508, "not-the-home", "Forwarded to a node that is not the job's home"),
 ]
@@ -108,14 +108,14 @@ def problem(status: int, kind: str, title: str, detail: str, **members: Any) -> 
 def not_found(path: str) -> Response:
     """Return the answer for a path that is none of the API's."""
     return problem(
-        404, "not-found", "Not found", f"there is nothing at {shorten(path)}; docs/http-api.md has the paths"
+        404, "not-found", "Not found", f"Path {shorten(path)} not found. See docs/http-api.md for the available paths."
     )
 
 
 def from_error(error: Exception) -> Response:
     """Return the answer for an error. A bug of this node is logged whole; the client gets a reference to the log."""
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-        error = DiskFull("the disk of this node is full; ask another node, or free some")
+        error = DiskFull("This node's disk is full. Free some space, or use another node.")
     for kind, status, name, title in _KINDS:
         if isinstance(error, kind):
             detail = _detail(error) or title
@@ -123,14 +123,16 @@ def from_error(error: Exception) -> Response:
             _add_headers(error, response)
             return response
     reference = secrets.token_hex(4)
-    log.exception("a request failed", reference=reference)
-    return problem(500, "internal", "An error of this node", f"the node's log has more under {reference}")
+    log.exception("request failed", reference=reference)
+    return problem(
+        500, "internal", "Internal error", f"An internal error occurred. Search the node's log for {reference}."
+    )
 
 
 def _detail(error: Exception) -> str:
     """Say what is wrong; values are quoted as the client wrote them, in JSON."""
     if isinstance(error, InvalidValue | InvalidSpec):
-        return f"{error.field}: {shorten(_json(error.value), quoted=True)} is not valid; {error.expected}"
+        return f"{error.field}: {shorten(_json(error.value), quoted=True)} is not valid. {error.expected}"
     return str(error)
 
 

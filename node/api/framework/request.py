@@ -60,7 +60,9 @@ class RequestContext:
             try:
                 content = decode_text(content).encode()
             except BadText as error:
-                raise InvalidValue("body", repr(content[:20]), f"expected JSON in UTF-8: it {error}") from None
+                raise InvalidValue(
+                    "body", repr(content[:20]), f"The body must be JSON in UTF-8 ({str(error).rstrip('.')})."
+                ) from None
         try:
             check_json_depth(content)
         except BadText as error:
@@ -174,7 +176,7 @@ async def read_body(request: Request, bytes_max: int, timeout_s: float) -> bytes
             piece, more = await _piece(request)
             body += piece
             if len(body) > bytes_max:
-                raise TooLarge(f"the body may have {bytes_max:,} bytes")
+                raise TooLarge(f"The request body exceeds the limit of {bytes_max:,} bytes.")
     return bytes(body)
 
 
@@ -187,7 +189,7 @@ async def stream_body(request: Request, bytes_max: int, stall_timeout_s: float) 
             piece, more = await _piece(request)
         size += len(piece)
         if size > bytes_max:
-            raise TooLarge(f"the body may have {bytes_max:,} bytes")
+            raise TooLarge(f"The request body exceeds the limit of {bytes_max:,} bytes.")
         if piece:
             yield piece
 
@@ -195,7 +197,7 @@ async def stream_body(request: Request, bytes_max: int, stall_timeout_s: float) 
 def _check_declared(request: Request, bytes_max: int) -> None:
     declared = request.headers.get("content-length", "0")[:20]
     if declared.isdigit() and int(declared) > bytes_max:
-        raise TooLarge(f"the body may have {bytes_max:,} bytes, not {int(declared):,}")
+        raise TooLarge(f"The request body has {int(declared):,} bytes, which exceeds the limit of {bytes_max:,} bytes.")
 
 
 async def _piece(request: Request) -> tuple[bytes, bool]:

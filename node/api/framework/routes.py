@@ -198,9 +198,9 @@ class Resource:
             principal = self._services.authenticator.principal(request.headers, request.scope.get("state") or {})
         self._services.authenticator.check_not_suspended(principal)
         if principal.role is Role.DOOR and not route.door:
-            raise NotPermitted("tokens of role door open the request door alone")
+            raise NotPermitted("A token with the role `door` can be used only for the gateway.")
         if route.operators and not principal.operator:
-            raise NotPermitted(f"only operators may {route.operators}")
+            raise NotPermitted(f"Only operators can {route.operators}.")
         if route.admins and not principal.admin:
-            raise NotPermitted(f"only administrators may {route.admins}")
+            raise NotPermitted(f"Only administrators can {route.admins}.")
         return RequestContext(self._services, request, principal, forwarded, known)

@@ -37,7 +37,7 @@ async def carry_out(services: Services, fields: Mapping[str, str], body: Callabl
     bytes_max = services.peers.body_bytes_max(fields.get(TICKET_HEADER))
     status, answer = await services.peers.handle(await body(bytes_max))
     if status != 200:
-        raise BadSeal("the call's seal was refused")
+        raise BadSeal("The call could not be authenticated with the cluster key.")
     return answer
 
 
@@ -58,7 +58,7 @@ async def serve_calls(
         try:
             answer = _Answer(200, MEDIA_TYPE, await _answer_next(services, head, stream))
         except Malformed as error:
-            answer = _refusal(InvalidValue("the request", head.line[:80], f"{error}"))
+            answer = _refusal(InvalidValue("request", head.line[:80], f"{error}"))
         except Exception as error:  # noqa: BLE001 (from_error logs what it can't name)
             answer = _refusal(error)
         open_ = answer.status == 200
@@ -67,11 +67,11 @@ async def serve_calls(
 
 async def _answer_next(services: Services, head: Head, stream: BufferedStream) -> bytes:
     if head.line != FIRST_LINE:
-        raise NotFound("a connection that carries calls carries nothing else")
+        raise NotFound("This connection is used for calls between nodes and accepts no other requests.")
 
     async def body(bytes_max: int) -> bytes:
         if head.length() > bytes_max:
-            raise TooLarge(f"the body may have {bytes_max:,} bytes")
+            raise TooLarge(f"The request body exceeds the limit of {bytes_max:,} bytes.")
         with trio.fail_after(services.bounds.stall_timeout_s):
             return await take_body(stream, head.length())
 

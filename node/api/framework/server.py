@@ -89,7 +89,7 @@ async def _open_tcp(host: str, port: int) -> list[trio.SocketListener]:
         return await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
     except OSError as error:
         why = error.strerror or error
-        raise OSError(error.errno, f"the API can't listen on {host}:{port}: {why}") from None
+        raise OSError(error.errno, f"The API cannot listen on {host}:{port}: {why}.") from None
 
 
 def _is_served(path: Path) -> bool:
@@ -102,7 +102,10 @@ def _is_served(path: Path) -> bool:
             return False
         except TimeoutError:
             pass  # it has much to do
-    log.warning("another agent serves this host's users, so this one does not; host.socket may name a place", path=path)
+    log.warning(
+        "not serving local users: another agent is listening on the socket, so set host.socket to a different path",
+        path=path,
+    )
     return True
 
 
@@ -149,9 +152,12 @@ class _Server:
                 state = await self._caller(socket_stream.socket)
                 await self._http.serve(wished, _address(socket_stream.socket), state, idle)
         except ImportError as error:
-            log.error("can't answer: its program has changed since this agent was started; restart it", why=str(error))
+            log.error(
+                "cannot serve requests: the installed code has changed since the agent started, so restart the agent",
+                why=str(error),
+            )
         except Exception as error:  # noqa: BLE001 (one client's nonsense must not end the others' connections)
-            log.debug("a connection broke", why=repr(error))
+            log.debug("connection failed", why=repr(error))
 
     async def _wished(self, stream: BufferedStream) -> BufferedStream | None:
         """Return the stream to speak over, with TLS if there is a certificate. None: a client without TLS was

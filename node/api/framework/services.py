@@ -65,9 +65,12 @@ class LongPolls:
     def by(self, user: str) -> Iterator[None]:
         """Count a long poll of this user while the block runs."""
         if self._by_user.total() >= self._count_max:
-            raise Busy(f"this node already answers {self._count_max:,} long polls")
+            raise Busy(f"This node has reached its limit of {self._count_max:,} concurrent long polls. Retry later.")
         if self._by_user[user] >= self._per_user_max:
-            raise Busy(f"this node already answers {self._per_user_max:,} long polls of {user}")
+            raise Busy(
+                f"User {user} has reached the limit of {self._per_user_max:,} concurrent long polls on this node. "
+                "Retry later."
+            )
         self._by_user[user] += 1
         try:
             yield

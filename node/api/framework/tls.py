@@ -20,7 +20,7 @@ HANDSHAKE_TIMEOUT_S = 10.0
 PLAIN_REFUSED = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\nConnection: close\r\n\r\n"
     b'{"type":"urn:fofoca:problem:tls-needed","title":"Bad Request","status":400,'
-    b'"detail":"this API speaks HTTPS (api.tls_cert): say https:// instead of http://"}'
+    b'"detail":"This API requires HTTPS (api.tls_cert). Use https:// instead of http://."}'
 )
 
 
@@ -32,24 +32,26 @@ def server_context(cert: str, key: str) -> ssl.SSLContext:
         try:
             content = Path(path).read_bytes()
         except OSError as error:
-            raise InvalidConfig(field, path, f"cannot be read: {error.strerror}") from None
+            raise InvalidConfig(field, path, f"The file cannot be read: {error.strerror}.") from None
         if encoding_of(content[:SAMPLE_BYTES]) != "utf-8":
-            raise InvalidConfig(field, path, "expected a PEM file in plain ASCII, without a byte order mark")
+            raise InvalidConfig(field, path, "Use a PEM file in plain ASCII, without a byte order mark.")
         kind = "CERTIFICATE" if field == "api.tls_cert" else "PRIVATE KEY"
         if f"{kind}-----".encode() not in content:
-            raise InvalidConfig(field, path, f"expected a PEM file with a {kind}")
+            raise InvalidConfig(field, path, f"Use a PEM file that contains a {kind}.")
     try:
         context.load_cert_chain(cert, key, password=_no_password)
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
-            raise InvalidConfig("api.tls_key", key, f"is not the key of the certificate in {cert}") from None
+            raise InvalidConfig("api.tls_key", key, f"The key does not match the certificate in {cert}.") from None
         why = error.reason or str(error)
-        raise InvalidConfig("api.tls_cert", cert, f"this and api.tls_key ({key}) are not sound: {why}") from None
+        raise InvalidConfig(
+            "api.tls_cert", cert, f"The certificate cannot be loaded with api.tls_key ({key}): {why}."
+        ) from None
     return context
 
 
 def _no_password() -> str:
-    raise InvalidConfig("api.tls_key", "(not shown)", "expected a key without a passphrase")
+    raise InvalidConfig("api.tls_key", "(not shown)", "Use a key without a passphrase.")
 
 
 class Begun(trio.abc.Stream):

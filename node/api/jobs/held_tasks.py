@@ -26,7 +26,7 @@ TOLD_MAX = 3
 _decode = msgspec.json.Decoder(list[HeldTask]).decode
 
 
-@route("GET /v1/nodes/{name}/tasks", Parameter("job", "integer", "of this job alone", JOB_ID_MAX), at=at_node)
+@route("GET /v1/nodes/{name}/tasks", Parameter("job", "integer", "only tasks of this job", JOB_ID_MAX), at=at_node)
 async def show(context: RequestContext) -> list[HeldTask]:
     """List what runs on a node, and what has ended there without its home's knowing. Users get their own."""
     return _own(context, context.integer("job"))
@@ -38,7 +38,7 @@ async def end(context: RequestContext) -> list[HeldTask]:
     job = job_id(context.path("id"))
     tasks = [task for task in _own(context, job) if not task.ended]
     if not tasks or not await context.services.jobs.ask(EndOrphans(job)):
-        raise NotFound(f"{context.services.node} runs nothing of a job {job} that its home no longer knows")
+        raise NotFound(f"Node {context.services.node} has no orphaned tasks of job {job}.")
     return tasks
 
 
@@ -74,7 +74,7 @@ async def _seen(context: RequestContext, away: HomeAway) -> str:
     by_node |= {node: _decode(answer) for node, answer in answers.items() if answer is not None}
     silent = sorted(set(others) - set(by_node))
     told = [_said(node, task) for node, tasks in sorted(by_node.items()) for task in tasks]
-    return "; ".join([*_first(told), *([f"{', '.join(_first(silent))} did not say"] if silent else [])])
+    return "; ".join([*_first(told), *([f"no response from {', '.join(_first(silent))}"] if silent else [])])
 
 
 def _first(told: Iterable[str]) -> list[str]:
@@ -84,6 +84,6 @@ def _first(told: Iterable[str]) -> list[str]:
 
 def _said(node: str, task: HeldTask) -> str:
     if task.ended:
-        return f"its task {task.index} has ended on {node}: {task.ended}"
+        return f"task {task.index} finished on {node}: {task.ended}"
     since = f" since {format_time(task.started_unix_s)}" if task.started_unix_s else ""
-    return f"its task {task.index} {'runs' if task.running else 'is'} on {node}{since}"
+    return f"task {task.index} {'has been running' if task.running else 'is'} on {node}{since}"

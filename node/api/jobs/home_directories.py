@@ -24,7 +24,7 @@ def require_own_homes(services: Services, user: str, spec: JobSpec, granted: Col
     """Raise InvalidValue if a user's job would see others' homes; `granted`: volumes that it had before."""
     for each in spec.files.volumes:
         if each.name == HOMES and not is_own(each.folder, user) and each not in granted and _are_shared(services):
-            expected = f"expected a folder of yours, such as {user} or pool/{user}/home"
+            expected = f"Use one of your own directories, such as {user} or pool/{user}/home."
             raise InvalidValue("files.volumes.folder", each.folder, expected)
 
 

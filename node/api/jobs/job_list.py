@@ -47,27 +47,31 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
 @route(
     "GET /v1/jobs",
     OWNER,
-    Parameter("name", "string", "those of this name"),
-    Parameter("service", "string", "instances of the services of this name"),
-    Parameter("ids", "string", "these: `1001,2004`"),
-    Parameter("state", "string", "those in one of these states: `pending,running`"),
-    Parameter("since", "moment", "submitted then or later", UNIX_MAX_S),
-    Parameter("active_since", "moment", "unfinished, or ended then or later", UNIX_MAX_S),
-    Parameter("order", ("oldest", "newest"), "which come first"),
-    Parameter("limit", "integer", "so many at most; 0: all", LIMIT_MAX),
-    Parameter("after", "string", "go on behind the page before: what its header `X-Next-After` says"),
+    Parameter("name", "string", "only jobs with this name"),
+    Parameter("service", "string", "only instances of services with this name"),
+    Parameter("ids", "string", "only these job IDs, such as `1001,2004`"),
+    Parameter("state", "string", "only jobs in these states, such as `pending,running`"),
+    Parameter("since", "moment", "only jobs submitted at or after this time", UNIX_MAX_S),
+    Parameter("active_since", "moment", "only jobs that are unfinished or finished at or after this time", UNIX_MAX_S),
+    Parameter("order", ("oldest", "newest"), "sort order"),
+    Parameter("limit", "integer", "maximum number of jobs, or 0 for all", LIMIT_MAX),
+    Parameter("after", "string", "the cursor from the previous page's `X-Next-After` header"),
     Parameter(
         "tasks",
         ("none", "live", "all"),
-        "with `listed`: each job's tasks that have not ended, or all that were ever tried (10,000 at most)",
+        "tasks to include in `listed`: unfinished tasks, or all that have had an attempt (up to 10,000)",
     ),
     Parameter(
         "whole",
         YES,
-        "jobs of a home that is away as it last told them, or as other nodes know them; refuse a list"
-        " that may lack one of `ids`, or those of a home that should be there",
+        "include the jobs of unreachable home nodes, from a cached response or from the executing nodes. "
+        "Fail if the list may lack one of `ids`, or the jobs of a home node that should be reachable",
     ),
-    Parameter("held", "string", "instead: the jobs of these homes that have tasks here, as far as this node knows"),
+    Parameter(
+        "held",
+        "string",
+        "instead list the jobs of these home nodes that have tasks on this node, from this node's data",
+    ),
     answers=(Answer(list[JobSummaryDocument]),),
     headers=PAGED,
 )
@@ -145,7 +149,7 @@ async def _known_elsewhere(
     asked for and may exist, PeerUnreachable when a home that should be there is silent.
     """
     if wanted.limit is not None or wanted.after is not None:
-        raise InvalidValue("whole", "1", "expected no limit and no page beside it")
+        raise InvalidValue("whole", "1", "Do not combine `whole` with `limit` or `after`.")
     asker = "" if context.principal.operator else context.principal.name
     question = msgspec.structs.replace(wanted, since_unix_s=0.0, active_since_unix_s=0.0)
     known = context.services.last_lists
@@ -170,12 +174,12 @@ def _check_known(
     """Raise unless `seen` has every job that these homes may have."""
     if not wanted.ids:
         if silent := [name for name in unknown if name in missing]:
-            raise PeerUnreachable(silent[0], "it did not tell its jobs in time")
+            raise PeerUnreachable(silent[0], "it did not list its jobs in time")
         return
     told = {job.id for job in seen} | {task.job_id for job in seen for task in job.listed}
     for id_ in sorted(wanted.ids - told):
         if (home := home_named(context.services, id_)) in unknown:
-            raise HomeAway(home, id_, "it does not answer")
+            raise HomeAway(home, id_, "it is not responding")
 
 
 async def held_elsewhere(
@@ -270,14 +274,14 @@ def read_states(text: str) -> Sequence[State]:
     names = [name for name in text.split(",") if name]
     for name in names:
         if name not in tuple(State):
-            raise InvalidValue("state", name, f"expected states such as {', '.join(State)}, with commas between")
+            raise InvalidValue("state", name, f"Use a comma-separated list of these states: {', '.join(State)}.")
     return [State(name) for name in names]
 
 
 def _ids(text: str) -> Sequence[int]:
     words = [word for word in text.split(",") if word]
     if len(words) > IDS_MAX or not all(word.isascii() and word.isdigit() and len(word) < 20 for word in words):
-        raise InvalidValue("ids", text[:80], f"expected at most {IDS_MAX:,} ids of jobs, with commas between")
+        raise InvalidValue("ids", text[:80], f"Use a comma-separated list of at most {IDS_MAX:,} job IDs.")
     return [int(word) for word in words]
 
 
@@ -288,4 +292,4 @@ def _after(text: str) -> tuple[float, int] | None:
     try:
         return float(submitted), int(job)
     except ValueError:
-        raise InvalidValue("after", text[:80], f"expected what {NEXT_HEADER} said of the page before") from None
+        raise InvalidValue("after", text[:80], f"Use the value of the previous page's {NEXT_HEADER} header.") from None

@@ -50,8 +50,8 @@ TASKS_EXPLAINED_MAX = 100
 
 @route(
     "POST /v1/jobs",
-    Parameter("test_only", YES, "submit nothing; tell where and when it would start"),
-    Parameter("attached", YES, "somebody reads all that the tasks write, and they wait for him"),
+    Parameter("test_only", YES, "report where and when the job would start, without submitting it"),
+    Parameter("attached", YES, "a client reads all output, and the tasks block until it does"),
     STRICT,
     answers=(Answer((SubmittedDocument, SubmittedListDocument), 201), Answer(ForecastDocument)),
     takes=(JobBody, list[JobBody]),
@@ -90,7 +90,10 @@ def permitted(
     """Return jobs as their caller may have them, and warnings about what was left out, each only once; InvalidValue."""
     jobs, warnings = [work] if isinstance(work, JobSpec) else work, dict[JobWarning, None]()
     if any(each.user is not None and len(each.user.groups) == GROUPS_MAX for each in jobs):
-        text = f"it is only in the first {GROUPS_MAX} groups of your account; files of any others are closed to it"
+        text = (
+            f"the job runs with only the first {GROUPS_MAX} groups of your account, so it cannot access files of other "
+            "groups"
+        )
         warnings[JobWarning(text, "")] = None
     if context.principal.operator:
         return work, list(warnings)
@@ -123,7 +126,7 @@ def idempotency_key(context: RequestContext) -> str:
     """Return the client's own name for its submission, "" if it gave none."""
     key = context.request.headers.get("idempotency-key", "")
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
-        raise InvalidValue("Idempotency-Key", key, f"expected at most {KEY_LENGTH_MAX} printable characters")
+        raise InvalidValue("Idempotency-Key", key, f"Use at most {KEY_LENGTH_MAX} printable ASCII characters.")
     return key
 
 
@@ -131,9 +134,9 @@ def idempotency_key(context: RequestContext) -> str:
     "GET /v1/jobs/{id}",
     WAIT,
     TASKS,
-    Parameter("state", "string", "only tasks in one of these states: `failed,lost`"),
-    Parameter("first", "integer", "leave out so many tasks", MAX_TASKS_PER_JOB),
-    Parameter.up_to("count", "show so many tasks at most", TASKS_SHOWN_MAX, low=0),
+    Parameter("state", "string", "only tasks in these states, such as `failed,lost`"),
+    Parameter("first", "integer", "number of tasks to skip", MAX_TASKS_PER_JOB),
+    Parameter.up_to("count", "maximum number of tasks", TASKS_SHOWN_MAX, low=0),
     at=at_home_or_seen,
 )
 async def show(context: RequestContext) -> JobDocument:
@@ -199,7 +202,7 @@ async def script(context: RequestContext) -> Response:
     """Return a job's batch script as it was submitted."""
     text = context.services.jobs.machine.script(context.job.id)
     if not text:
-        raise NotFound(f"job {context.job.id} has no script, but a command")
+        raise NotFound(f"Job {context.job.id} has no script, because it was submitted as a command.")
     return Response(text, media_type="text/plain; charset=utf-8")
 
 
@@ -207,5 +210,5 @@ async def script(context: RequestContext) -> Response:
 async def send_script(services: Services, payload: bytes) -> bytes:
     """Return the text for a job's id, where it is too large to come with a task."""
     if not payload.isdigit():
-        raise InvalidValue("job", payload[:20].decode("ascii", "replace"), "expected a job's id")
+        raise InvalidValue("job", payload[:20].decode("ascii", "replace"), "Use a job ID.")
     return services.jobs.machine.script(int(payload)).encode()

@@ -21,8 +21,8 @@ def image_warnings(services: Services, specs: Iterable[JobSpec]) -> list[JobWarn
     for spec in filter(_has_image, specs):
         runtimes = services.jobs.machine.runtimes(spec)
         if PLAIN_PROCESSES in runtimes:
-            which = "the nodes" if len(runtimes) == 1 else "some nodes"
-            warnings[spec.image] = _ignored(spec, f"{which} that can take it have")
+            which = "the eligible nodes" if len(runtimes) == 1 else "some eligible nodes"
+            warnings[spec.image] = _ignored(spec, f"{which} have")
     return list(warnings.values())
 
 
@@ -52,5 +52,5 @@ def _has_image(spec: JobSpec) -> bool:
 
 
 def _ignored(spec: JobSpec, nodes_have: str) -> JobWarning:
-    text = f"the image {spec.image} is ignored: {nodes_have} no containers, so the host's own programs run there"
+    text = f"image {spec.image} is ignored: {nodes_have} no container support, so the job uses the host's programs"
     return JobWarning(text, WarningCode.IMAGE_IGNORED)

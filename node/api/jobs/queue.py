@@ -27,8 +27,8 @@ SHOWN, SHOWN_MAX = 1_000, 10_000
 
 @route(
     "GET /v1/queue",
-    Parameter("count", "integer", "so many rows at most", SHOWN_MAX, 0, SHOWN),
-    Parameter("asked", YES, "with what each job asks for"),
+    Parameter("count", "integer", "maximum number of jobs", SHOWN_MAX, 0, SHOWN),
+    Parameter("asked", YES, "include each job's submitted specification"),
     answers=(Answer(QueueDocument),),
 )
 async def show(context: RequestContext) -> Any:
@@ -59,7 +59,7 @@ def _row(each: WaitingView) -> WaitingDocument:
 async def forecast(context: RequestContext, work: JobSpec | list[JobSpec]) -> Response:
     """Answer a submission that only asks what would become of it."""
     if not isinstance(work, JobSpec):
-        raise InvalidValue("test_only", "a list", "expected one job")
+        raise InvalidValue("test_only", "a list", "A test submission must contain exactly one job.")
     try:
         estimate = await context.services.jobs.forecast(context.principal.name, work)
     except InvalidSpec as error:

@@ -61,7 +61,7 @@ _decode = msgspec.json.Decoder(UpdateBody).decode
 @route(
     "PATCH /v1/jobs/{id}",
     TASKS,
-    Parameter("task", "integer", "change one running task alone, until it ends", TASK_INDEX_MAX),
+    Parameter("task", "integer", "change only this running task, until it finishes", TASK_INDEX_MAX),
     at=partial(at_home, wait_s=WAIT_S),
     takes=UpdateBody,
 )
@@ -75,7 +75,9 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
         chosen = ((context.integer("task"),) * 2,)
     spec = changed(former, change)
     if spec.priority > former.priority and not context.principal.operator:
-        raise NotPermitted(f"only operators may raise a job's priority; that of job {job_id} is {former.priority}")
+        raise NotPermitted(
+            f"Only operators can raise a job's priority. The priority of job {job_id} is {former.priority}."
+        )
     timed, caller = getattr(change, "time_limit_s", UNSET) is not UNSET, context.principal
     try:
         outcome = await context.services.jobs.update_job(
@@ -84,7 +86,7 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
     except InvalidSpec as error:
         raise InvalidValue(body_field(error.field), error.value, error.expected) from None
     if outcome.refusals:
-        raise NotPossible(f"job {job_id} keeps its limits: {'; '.join(outcome.refusals)}")
+        raise NotPossible(f"Cannot update job {job_id}: {'; '.join(outcome.refusals).rstrip('.')}.")
     return TasksChangedDocument(job_id, outcome.tasks)
 
 
@@ -98,12 +100,12 @@ def changed(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
     if spec.script is not None:
         spec = resized(spec, named.pop("gang", {}).get("nodes"), named.get("script", {}).get("tasks"))
     elif "script" in named:
-        raise InvalidValue("script", named["script"], "it is for jobs that have a script")
+        raise InvalidValue("script", named["script"], "This field applies only to jobs with a batch script.")
     updated = changed_spec(spec, job_spec(msgspec.convert(named, JobBody), ""), named)
     if at_once is None:
         return updated
     if spec.array is None:
-        raise InvalidValue("at_once", at_once, "it is for arrays")
+        raise InvalidValue("at_once", at_once, "This field applies only to job arrays.")
     return replace(updated, array=replace(spec.array, throttle=at_once))
 
 

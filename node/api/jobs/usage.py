@@ -40,9 +40,9 @@ _COUNTERS = UsageTotals.__struct_fields__
 
 @route(
     "GET /v1/usage",
-    Parameter("by", ("day", "job"), "what a row is of"),
-    Parameter("first", "string", "from this day on: 2027-01-31"),
-    Parameter("last", "string", "up to this day"),
+    Parameter("by", ("day", "job"), "how to group the rows"),
+    Parameter("first", "string", "first day to include, such as 2027-01-31"),
+    Parameter("last", "string", "last day to include"),
     headers=MISSING,
 )
 async def show(context: RequestContext) -> list[UsageDocument]:
@@ -107,4 +107,4 @@ def _day(context: RequestContext, name: str, days_ago: int) -> int:
     try:
         return (date.fromisoformat(text) - EPOCH).days
     except ValueError:
-        raise InvalidValue(name, text, "expected a day such as 2027-01-31") from None
+        raise InvalidValue(name, text, "Use a date such as 2027-01-31.") from None

@@ -43,6 +43,6 @@ async def _of(context: RequestContext, dependency: Dependency) -> str:
     if home in (None, context.services.node) or await is_there(context, home, dependency.job):
         return ""
     never = evaluate(dependency, JobProgress(known=False), 0.0) is DependencyState.NEVER
-    then = "it can never be met" if never else "it is not waited for"
-    text = f"{format_dependency(dependency)}: there is no such job (any more), so {then}"
+    then = "the dependency can never be met" if never else "the dependency is ignored"
+    text = f"{format_dependency(dependency)}: the job does not exist or is no longer stored, so {then}"
     return JobWarning(text, WarningCode.NEVER_MET if never else WarningCode.NOT_WAITED_FOR)

@@ -74,7 +74,7 @@ def read_submission(body: bytes) -> JobSpec | list[JobSpec]:
         return job_spec(decode(_decode_one, body), "", escaped)
     jobs = decode(_decode_many, body)
     if not 1 <= len(jobs) <= JOBS_PER_REQUEST_MAX:
-        raise InvalidValue("body", f"{len(jobs)} jobs", f"expected 1 to {JOBS_PER_REQUEST_MAX:,} jobs")
+        raise InvalidValue("body", f"{len(jobs)} jobs", f"Submit 1 to {JOBS_PER_REQUEST_MAX:,} jobs per request.")
     return [job_spec(job, f"[{index}].", escaped) for index, job in enumerate(jobs)]
 
 
@@ -97,7 +97,7 @@ def decode_plain(body: bytes) -> object:
 
 
 def _no_json(body: bytes, error: Exception) -> InvalidValue:
-    return InvalidValue("body", body[:60].decode("utf-8", "replace"), f"expected JSON: {error}")
+    return InvalidValue("body", body[:60].decode("utf-8", "replace"), f"The body must be valid JSON ({error}).")
 
 
 def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
@@ -150,12 +150,14 @@ def _check(job: JobBody) -> None:
         try:
             check_reference(job.image)
         except ImageError as error:
-            raise InvalidValue("image", job.image, f"expected NAME[:TAG], a digest or a stack ({error})") from None
+            raise InvalidValue(
+                "image", job.image, f"Use NAME[:TAG], a digest or a stack ({str(error).rstrip('.')})."
+            ) from None
     if job.network not in NETWORKS:
-        raise InvalidValue("network", job.network, f"expected one of {', '.join(NETWORKS)}")
+        raise InvalidValue("network", job.network, f"Use one of {', '.join(NETWORKS)}.")
     for name in job.env:
         if VARIABLE.fullmatch(name) is None:
-            raise InvalidValue("env", name, f"expected {VARIABLE_EXPECTED}")
+            raise InvalidValue("env", name, "A variable name must have 1 to 255 characters and must not contain =.")
 
 
 def _check_all_texts(job: JobBody) -> None:
@@ -167,7 +169,7 @@ def _check_texts(field: str, value: object) -> None:
     """Refuse a NUL or half a surrogate pair: JSON can carry them, but arguments, paths and names can't."""
     if isinstance(value, str):
         if "\0" in value or not _encodable(value):
-            raise InvalidValue(field, value, "expected texts without NUL characters")
+            raise InvalidValue(field, value, "Strings must not contain NUL characters or lone surrogates.")
     elif isinstance(value, dict):
         for key, each in value.items():
             _check_texts(field, key)
@@ -197,10 +199,14 @@ def _named(message: str, body: object, kind: type[msgspec.Struct] = JobBody) -> 
     text, path = match[1], (match[2] or "").removeprefix(".")
     if unknown := _UNKNOWN.match(text):
         known = ", ".join(_fields_at(path, kind))
-        return InvalidValue(_joined(path, unknown[1]), _value_at(body, _joined(path, unknown[1])), f"known: {known}")
+        return InvalidValue(
+            _joined(path, unknown[1]),
+            _value_at(body, _joined(path, unknown[1])),
+            f"There is no such field. Valid fields: {known}.",
+        )
     if missing := _MISSING.match(text):
-        return InvalidValue(_joined(path, missing[1]), None, "expected this field, it has no default")
-    return InvalidValue(path or "body", _value_at(body, path), in_words(text))
+        return InvalidValue(_joined(path, missing[1]), None, "This field is required.")
+    return InvalidValue(path or "body", _value_at(body, path), f"{text[:1].upper()}{in_words(text)[1:].rstrip('.')}.")
 
 
 def _fields_at(path: str, body: type[msgspec.Struct]) -> tuple[str, ...]:

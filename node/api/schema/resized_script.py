@@ -26,13 +26,15 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
         return spec
     nodes = gang.nodes if nodes is None else nodes
     if job_components.VARIABLE in told:
-        raise InvalidValue("gang.nodes", nodes, "a job of components keeps its size; submit it again")
+        raise InvalidValue("gang.nodes", nodes, "A heterogeneous job cannot be resized. Submit it again.")
     before, counted = -(-script.tasks // gang.nodes), tasks is not None or "SLURM_NTASKS" in told
     if tasks is None:
         by_node = "SLURM_NTASKS_PER_NODE" in told or "SLURM_NTASKS_PER_GPU" in told
         tasks = script.tasks if counted and not by_node else before * nodes
     if not 1 <= nodes <= tasks:
-        raise InvalidValue("gang.nodes", nodes, "expected one at least, and no more than the job has tasks")
+        raise InvalidValue(
+            "gang.nodes", nodes, "The number of nodes must be at least 1 and at most the number of tasks."
+        )
     here = -(-tasks // nodes)
     request, limit = _request(spec.request, told, nodes, (here, before)), spec.limit
     anew = {"SLURM_NTASKS_PER_NODE": here, "SLURM_CPUS_ON_NODE": request.cpu_milli // 1000}

@@ -17,10 +17,10 @@ from node.base.notation.task_ranges import format_ranges, parse_ranges
 from scheduler.model.job import MAX_TASKS_PER_JOB, ArrayRange, Constraint, Operator
 
 TASK_INDEX_MAX = 2**31 - 1
-ARRAY_EXPECTED = "expected FIRST-LAST[:STEP][%AT_ONCE], such as 0-9, 1-10:2 or 0-99999%200, or a list: 1-5,7%2"
+ARRAY_EXPECTED = "Use FIRST-LAST[:STEP][%AT_ONCE], such as 0-9, 1-10:2 or 0-99999%200, or a list such as 1-5,7%2."
 CONSTRAINT_EXPECTED = (
-    "expected LABEL=VALUE, LABEL!=VALUE, LABEL in (A,B), LABEL not in (A,B), LABEL or !LABEL, or several with &, | and "
-    "parentheses"
+    "Use LABEL=VALUE, LABEL!=VALUE, LABEL in (A,B), LABEL not in (A,B), LABEL or !LABEL. "
+    "Combine them with &, | and parentheses."
 )
 CONSTRAINT_LENGTH_MAX = 1_024
 CONSTRAINT_CLAUSES_MAX = 32
@@ -51,7 +51,7 @@ def parse_array(text: str) -> ArrayRange:
         raise InvalidValue("array", text, ARRAY_EXPECTED)
     array = ArrayRange(first, last, step, int(match[4] or 0))
     if len(array) > MAX_TASKS_PER_JOB:
-        raise InvalidValue("array", text, f"expected at most {MAX_TASKS_PER_JOB:,} tasks")
+        raise InvalidValue("array", text, f"An array can have at most {MAX_TASKS_PER_JOB:,} tasks.")
     return array
 
 
@@ -63,7 +63,7 @@ def _list(text: str) -> ArrayRange:
         raise InvalidValue("array", text, ARRAY_EXPECTED)
     array = ArrayRange(ranges[0][0], ranges[-1][1], 1, int(at_once or 0), ranges if len(ranges) > 1 else ())
     if len(array) > MAX_TASKS_PER_JOB:
-        raise InvalidValue("array", text, f"expected at most {MAX_TASKS_PER_JOB:,} tasks")
+        raise InvalidValue("array", text, f"An array can have at most {MAX_TASKS_PER_JOB:,} tasks.")
     return array
 
 
@@ -71,7 +71,7 @@ def _list(text: str) -> ArrayRange:
 def parse_constraints(text: str, length_max: int = CONSTRAINT_LENGTH_MAX) -> tuple[Constraint, ...]:
     """Return conditions on a node's labels, all of which have to be met; InvalidValue says what is wrong with them."""
     if len(text) > length_max:
-        raise InvalidValue("constraints", text, f"expected at most {length_max:,} characters")
+        raise InvalidValue("constraints", text, f"Use at most {length_max:,} characters.")
     reader = _Expression(text)
     try:
         clauses = reader.read()
@@ -90,7 +90,7 @@ class _Expression:
     def read(self, depth: int = 0) -> Clauses:
         """Parse up to the end, or to the parenthesis that closes this part."""
         if depth > CONSTRAINT_DEPTH_MAX:
-            raise ValueError(f"expected at most {CONSTRAINT_DEPTH_MAX} parentheses within each other")
+            raise ValueError(f"Use at most {CONSTRAINT_DEPTH_MAX} levels of nested parentheses.")
         clauses = self._operand(depth)
         while (sign := self._next()) in ("&", "|"):
             self._at += 1
@@ -100,7 +100,9 @@ class _Expression:
             else:
                 clauses = tuple(dict.fromkeys(tuple(dict.fromkeys(one + two)) for one in clauses for two in more))
             if len(clauses) > CONSTRAINT_CLAUSES_MAX:
-                raise ValueError("expected fewer alternatives that have several conditions each")
+                raise ValueError(
+                    "The expression is too complex. Use fewer alternatives that combine several conditions."
+                )
         if sign != (")" if depth else ""):
             raise ValueError(CONSTRAINT_EXPECTED)
         return clauses

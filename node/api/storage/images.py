@@ -74,7 +74,7 @@ async def _built(context: RequestContext, name: str, tag: str, request: BuildReq
     try:
         async for step in context.services.images.build(name, tag, request):
             if isinstance(step, Image):
-                context.tell(NoticeKind.IMAGE_IMPORTED, f"{name}:{tag} is {step.digest}")
+                context.tell(NoticeKind.IMAGE_IMPORTED, f"built {name}:{tag} as {step.digest}")
             line: object = {"image": _document(context, step)} if isinstance(step, Image) else {"progress": step}
             yield msgspec.json.encode(line) + b"\n"
     except Exception as error:  # noqa: BLE001 (from_error logs what it can't name; the status line is long gone)
@@ -89,18 +89,18 @@ async def show(context: RequestContext) -> list[ImageDocument]:
     matches = [each for each in images if wanted in (each.digest, f"{each.name}:{each.tag}")]
     if not matches:
         close = did_you_mean(wanted, (f"{each.name}:{each.tag}" for each in images if each.name))
-        silent = f"; {', '.join(sorted(context.missing))} did not answer" if context.missing else ""
-        raise NotFound(f"image {wanted}: no node that answers has it{silent}{close}")
+        silent = f" (no response from {', '.join(sorted(context.missing))})" if context.missing else ""
+        raise NotFound(f"Image {wanted} not found{silent}{close or '.'}")
     return matches
 
 
-@route("PUT /v1/images/{reference:path}", status=201, takes=BYTES, admins="store images")
+@route("PUT /v1/images/{reference:path}", status=201, takes=BYTES, admins="import images")
 async def put(context: RequestContext) -> ImageDocument:
     """Import an image: the body is an archive, streamed into this node's store."""
     name, tag = _reference(context)
     archive = context.stream(context.services.bounds.image_bytes_max)
     image = await context.services.images.put(name, tag, archive)
-    context.tell(NoticeKind.IMAGE_IMPORTED, f"{name}:{tag} is {image.digest}")
+    context.tell(NoticeKind.IMAGE_IMPORTED, f"imported {name}:{tag} as {image.digest}")
     return _document(context, image)
 
 
@@ -109,15 +109,17 @@ async def remove(context: RequestContext) -> ImageNameDocument:
     """Remove an image: its name everywhere, its content where no task uses it."""
     name, tag = _reference(context)
     await context.services.images.remove(name, tag)
-    context.tell(NoticeKind.IMAGE_REMOVED, f"{name}:{tag} is removed")
+    context.tell(NoticeKind.IMAGE_REMOVED, f"removed {name}:{tag}")
     return ImageNameDocument(name, tag)
 
 
 @route(
     "DELETE /v1/images",
-    Parameter("unused_for_s", "integer", "only what was not used for so many seconds", UNUSED_FOR_S_MAX),
-    Parameter("keep_last", "integer", "also the names of all but so many newest tags of each", KEEP_LAST_MAX),
-    Parameter("dry_run", ("no", "yes"), "only tell what would be removed"),
+    Parameter(
+        "unused_for_s", "integer", "remove only images that have been unused for this many seconds", UNUSED_FOR_S_MAX
+    ),
+    Parameter("keep_last", "integer", "also remove all but the newest N tags of each name", KEEP_LAST_MAX),
+    Parameter("dry_run", ("no", "yes"), "report what would be removed, without removing it"),
     headers=MISSING,
     admins="remove images",
 )

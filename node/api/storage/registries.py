@@ -39,13 +39,13 @@ async def put(context: RequestContext, body: RegistryOrder) -> RegistryDocument:
     }
     wanted = msgspec.structs.replace(registries.find(context.path("host")), **given)
     allowed = await registries.allow(wanted, body.password)
-    context.tell(NoticeKind.REGISTRY_CHANGED, f"images may be pulled from {allowed.host}")
+    context.tell(NoticeKind.REGISTRY_CHANGED, f"allowed registry {allowed.host}")
     return shown(RegistryDocument, allowed)
 
 
-@route("DELETE /v1/registries/{host}", operators="forbid registries")
+@route("DELETE /v1/registries/{host}", operators="remove registries")
 async def remove(context: RequestContext) -> HostDocument:
     """Have nothing pulled from a registry any more."""
     await context.services.registries.forbid(context.path("host"))
-    context.tell(NoticeKind.REGISTRY_REMOVED, f"nothing is pulled from {context.path('host')} any more")
+    context.tell(NoticeKind.REGISTRY_REMOVED, f"removed registry {context.path('host')}")
     return HostDocument(context.path("host"))

@@ -60,7 +60,8 @@ async def remove(context: RequestContext) -> VolumeDocument:
     known = volumes.book.get(owner, name)
     if known is None:
         raise NotFound(
-            f"{owner} has no volume {name}{did_you_mean(name, (each.name for each in volumes.book.of(owner)))}"
+            f"User {owner} has no volume "
+            f"{name}{did_you_mean(name, (each.name for each in volumes.book.of(owner))) or '.'}"
         )
     node = known.node
     if lost and node != context.services.node and context.services.member_state(node) != "alive":
@@ -72,7 +73,9 @@ async def remove(context: RequestContext) -> VolumeDocument:
         if lost and volumes.has_directory(owner, name):
             raise NotNow(f"volume {name} is not lost: {node} is running and has it; to delete it, omit --lost")
         if document.used_by and not document.missing:
-            raise NotNow(f"the volume {name} is used by {first_of(document.used_by, 5)}")
+            raise NotNow(
+                f"Cannot delete volume {name}: it is in use by {first_of(document.used_by, 5)}. Stop those tasks first."
+            )
         await volumes.remove(owner, name)
         return document
 

@@ -150,8 +150,8 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
 
 @route(
     "POST /v1/sessions/{session}/input",
-    Parameter("offset", "integer", "where in the command's input this piece begins", OFFSET_MAX),
-    Parameter("ended", YES, "nothing follows"),
+    Parameter("offset", "integer", "offset of this chunk in the command's input", OFFSET_MAX),
+    Parameter("ended", YES, "this is the last chunk"),
     takes=BYTES,
 )
 async def write(context: RequestContext) -> InputTakenDocument:
@@ -163,8 +163,8 @@ async def write(context: RequestContext) -> InputTakenDocument:
 
 @route(
     "GET /v1/sessions/{session}/output",
-    Parameter("stdout", "integer", "how much of the output has arrived", OFFSET_MAX),
-    Parameter("stderr", "integer", "how much of the errors has arrived", OFFSET_MAX),
+    Parameter("stdout", "integer", "number of stdout bytes already received", OFFSET_MAX),
+    Parameter("stderr", "integer", "number of stderr bytes already received", OFFSET_MAX),
     WAIT,
     answers=(Answer(BYTES),),
     headers=("X-Stdout-Bytes", "X-Exit-Code"),
@@ -218,7 +218,7 @@ async def _set_frozen(context: RequestContext, frozen: bool) -> FrozenDocument:
 async def _use(context: RequestContext, step: str, **fields: Any) -> bytes:
     token, _, node = context.path("session").partition("~")
     if len(token) != 32 or not node:
-        raise NotFound("no such session")
+        raise NotFound("Session not found.")
     request = _Use(token, context.principal.name, step, **fields)
     return await ask(context.services, node, USE, request, request.wait_s)
 
@@ -230,7 +230,7 @@ async def ask(services: Services, node: str, method: str, request: msgspec.Struc
     try:
         told = msgspec.msgpack.decode(answer, type=_Told)
     except msgspec.DecodeError:
-        raise PeerRefused(node, "its answer can't be read") from None
+        raise PeerRefused(node, "its response cannot be decoded") from None
     if told.away is not None:
         raise PeerUnreachable(*told.away)
     if told.kind:
@@ -261,7 +261,7 @@ def find_running(services: Services, caller: Principal, job: int, index: int) ->
     view = visible(services, caller, job)
     task = services.jobs.machine.job(job, ordinal_of(view, index), 1).tasks[0]
     if task.state is not State.RUNNING:
-        raise NotFound(f"task {job}.{index} does not run, it is {task.state}")
+        raise NotFound(f"Task {job}.{index} is not running (state: {task.state}).")
     return task.node, AllocationId(job, index, task.attempt)
 
 
@@ -272,7 +272,7 @@ def _check_account(job: JobView, caller: Principal) -> None:
     """
     if job.spec.user is not None and job.owner != caller.name and not caller.admin:
         raise NotPermitted(
-            f"job {job.id} runs as an account of the hosts; only {job.owner} and administrators enter it"
+            f"Job {job.id} runs as a host account, so only {job.owner} and administrators can run commands in it."
         )
 
 
@@ -312,5 +312,5 @@ async def _use_here(services: Services, request: _Use) -> bytes:
         case "close":
             await sessions.close(request.user, request.token)
         case _:
-            raise InvalidValue("step", request.step, "expected a step of this version")
+            raise InvalidValue("step", request.step, "This version of Fofoca does not support the operation.")
     return b""

@@ -27,8 +27,8 @@ PIECE_BYTES_MAX = 4 << 20
 POLL_S = 0.1
 OFFSET_BITS = 48
 OFFSET_MAX = (1 << 2 * OFFSET_BITS) - 1
-DROPPED = "more was written than its node keeps of a stream (runtime.log_bytes_max)"
-REFUSED = "its node's disk did not take them"
+DROPPED = "the output exceeded the node's limit per stream (runtime.log_bytes_max)"
+REFUSED = "the node could not write the output to its disk"
 
 Streams = Stream | Literal["both"]
 

@@ -53,7 +53,7 @@ async def signal(context: RequestContext, body: SignalBody) -> TasksChangedDocum
     (job,) = context.services.jobs.machine.jobs(JobFilter(ids=frozenset({job_id}), tasks=ShownTasks.LIVE))
     running = [each for each in job.tasks if each.state is State.RUNNING and (not tasks or has(tasks, each.index))]
     if not running:
-        raise NotPossible(f"job {job_id} has nothing that runs{' of these tasks' * bool(tasks)}")
+        raise NotPossible(f"Cannot signal job {job_id}: none of {'the selected' if tasks else 'its'} tasks is running.")
     by_node: dict[tuple[str, Whom], list[AllocationId]] = defaultdict(list)
     for task, whom in _receivers(context.job.spec, running, body.whom):
         by_node[task.node, whom].append(AllocationId(job_id, task.index, task.attempt))
@@ -96,7 +96,7 @@ def _name(text: str) -> str:
         number = int(word)
         word = next((each.name.removeprefix("SIG") for each in signals.Signals if each == number), word)
     if word not in SIGNALS:
-        raise InvalidValue("signal", text, f"expected one of {', '.join(SIGNALS)}")
+        raise InvalidValue("signal", text, f"Use one of {', '.join(SIGNALS)}.")
     return word
 
 

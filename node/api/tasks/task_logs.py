@@ -47,21 +47,21 @@ from scheduler.views import JobView, TaskView
 PIECE_BYTES_DEFAULT = 1 << 20
 LINES_MAX = 1_000_000
 PREVIOUS = "previous"
-FORGOTTEN = "its node keeps the newest outputs alone, and has forgotten this one"
+FORGOTTEN = "the node retains only recent output and has deleted this attempt's"
 
 
 @route(
     "GET /v1/jobs/{id}/logs",
     TASK,
-    Parameter("stream", ("both", "stdout", "stderr"), "which of its outputs"),
-    Parameter("offset", "integer", "where to read on", OFFSET_MAX),
-    Parameter("limit", "integer", "so many bytes at most", PIECE_BYTES_MAX, 1, PIECE_BYTES_DEFAULT),
-    Parameter("attempt", "string", "the number of an attempt, or `previous`"),
-    Parameter("alone", YES, "nothing of later attempts"),
-    Parameter("whole", YES, "the task's command waits for this reader"),
-    Parameter("since", "moment", "output from then on", UNIX_MAX_S),
-    Parameter("tail", "integer", "the last so many lines of each output, to begin with", LINES_MAX),
-    Parameter("timestamps", YES, "whole lines, each behind the time when it was written"),
+    Parameter("stream", ("both", "stdout", "stderr"), "the output stream to read"),
+    Parameter("offset", "integer", "the offset to read from", OFFSET_MAX),
+    Parameter("limit", "integer", "maximum number of bytes", PIECE_BYTES_MAX, 1, PIECE_BYTES_DEFAULT),
+    Parameter("attempt", "string", "an attempt number, or `previous`"),
+    Parameter("alone", YES, "do not continue with later attempts"),
+    Parameter("whole", YES, "make the task's command block for this reader"),
+    Parameter("since", "moment", "only output written at or after this time", UNIX_MAX_S),
+    Parameter("tail", "integer", "start with the last N lines of each stream", LINES_MAX),
+    Parameter("timestamps", YES, "return complete lines, each prefixed with its timestamp"),
     WAIT,
     at=at_home,
     answers=(Answer(BYTES),),
@@ -110,7 +110,7 @@ def ordinal_of(job: JobView, index: int) -> int:
     try:
         return job.spec.indices().index(index)
     except ValueError:
-        raise NotFound(f"job {job.id} has no task {index}") from None
+        raise NotFound(f"Job {job.id} has no task {index}.") from None
 
 
 class _Attempt(NamedTuple):
@@ -154,15 +154,15 @@ class _TaskLog:
     def choose(self, named: str) -> None:
         """Choose the attempt that the caller named; NotFound unless it is remembered."""
         task = self.task
-        title = f"task {task.index} of job {self._wanted.allocation.job}"
+        title = f"Task {task.index} of job {self._wanted.allocation.job}"
         known = [attempt.number for attempt in _attempts(task)]
         if named == PREVIOUS:
             if not task.previous:
-                raise NotFound(f"{title} has had no attempt before the newest")
+                raise NotFound(f"{title} has no previous attempt.")
             self._attempt = task.previous[-1].attempt
         elif self._attempt and self._attempt not in known:
-            kept = f"those remembered are {', '.join(map(str, known))}" if known else "it has had none yet"
-            raise NotFound(f"{title} has no attempt {self._attempt}; {kept}")
+            kept = f"Available attempts: {', '.join(map(str, known))}." if known else "The task has not started yet."
+            raise NotFound(f"{title} has no attempt {self._attempt}. {kept}")
 
     async def read(self) -> Piece:
         """Return the next piece; the next attempt is waited for as new bytes are."""
@@ -193,7 +193,7 @@ class _TaskLog:
         attempt = next((each for each in attempts if each.number >= self._attempt), None)
         if attempt is not None and attempt.number != self._attempt:
             if len(self.task.previous) == ATTEMPTS_KEPT and attempt is attempts[0]:
-                self._miss(None, f"its home remembers a task's last {ATTEMPTS_KEPT} attempts")
+                self._miss(None, f"the home node stores only the last {ATTEMPTS_KEPT} attempts of a task")
             self._attempt, self._offset = attempt.number, "0"
         return attempt
 
@@ -236,7 +236,9 @@ class _TaskLog:
         except (PeerUnreachable, PeerRefused):  # refused: another node is where this one was
             if not attempt.over or node_documents.state_of(self._services, attempt.node) in RETURNS:
                 raise
-            self._miss(attempt.result, f"{attempt.node}, which has them, is not in the cluster any more")
+            self._miss(
+                attempt.result, f"node {attempt.node}, which stores the output, is unreachable or has left the cluster"
+            )
             return Piece(b"", self._offset, ended=True)
         self._gaps += [msgspec.structs.replace(gap, attempt=attempt.number) for gap in piece.gaps]
         if piece.ended and attempt.result is not None and attempt.result.written is not None:
@@ -270,4 +272,4 @@ class _TaskLog:
         try:
             return decode_piece(answer)
         except msgspec.DecodeError:
-            raise PeerRefused(attempt.node, "its answer can't be read") from None
+            raise PeerRefused(attempt.node, "its response cannot be decoded") from None

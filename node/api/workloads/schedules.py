@@ -89,8 +89,8 @@ async def show(context: RequestContext) -> ScheduleDocument:
     "PUT /v1/schedules/{name}",
     OF_USER,
     STRICT,
-    Parameter("new", YES, "refuse it if there is one of this name"),
-    Parameter("test", YES, "change nothing; refuse what would be refused"),
+    Parameter("new", YES, "fail if a schedule with this name exists"),
+    Parameter("test", YES, "validate the request without changing anything"),
 )
 async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
     """Have a job run at these times from now on."""
@@ -107,7 +107,7 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
             schedule, new=context.flag("new"), test=context.flag("test"), by=context.principal.name
         )
     except InvalidSpec as error:
-        raise InvalidValue(body_field(error.field), error.value, f"expected {error.expected}") from None
+        raise InvalidValue(body_field(error.field), error.value, f"{error.expected}") from None
     return replace(document(view), warnings=list(map(str, warnings)) or msgspec.UNSET)
 
 

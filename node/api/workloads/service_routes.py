@@ -56,7 +56,7 @@ class RollBackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 _TO_THE_ONE_BEFORE = RollBackBody()
-_PLAN = Parameter("plan", YES, "change nothing; tell what would happen")
+_PLAN = Parameter("plan", YES, "report what would happen, without changing anything")
 
 
 @route("GET /v1/services", OWNER)
@@ -70,7 +70,9 @@ async def list_services(context: RequestContext) -> list[ServiceDocument]:
 @route(
     "GET /v1/services/{name}",
     OF_USER,
-    Parameter("revision", "integer", "what the caller knows: the answer waits for something newer", 1 << 62),
+    Parameter(
+        "revision", "integer", "the last revision that the caller has seen. The response waits for a newer one", 1 << 62
+    ),
     WAIT,
     answers=(Answer(ServiceDocument),),
 )
@@ -113,7 +115,7 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
                 owner, name, whole, body.replicas, body.at_once, plan=plan, operator=me.operator, by=me.name
             )
         except InvalidSpec as error:
-            raise InvalidValue(body_field(error.field), error.value, f"expected {error.expected}") from None
+            raise InvalidValue(body_field(error.field), error.value, f"{error.expected}") from None
         warnings = [*view.warnings, *not_taken, *image_warnings(context.services, [whole])]
         return msgspec.structs.replace(document(context, view), warnings=list(map(str, warnings)) or msgspec.UNSET)
 
@@ -130,7 +132,7 @@ async def remove(context: RequestContext) -> Any:
 async def scale(context: RequestContext, body: ScaleBody) -> Any:
     """Have so many instances of a service."""
     if not 0 <= body.replicas <= REPLICAS_MAX:
-        raise InvalidValue("replicas", body.replicas, f"expected a number from 0 to {REPLICAS_MAX}")
+        raise InvalidValue("replicas", body.replicas, f"Use a number from 0 to {REPLICAS_MAX}.")
     return await _steer(context, lambda key, by: ScaleService(key, body.replicas, by))
 
 
@@ -183,7 +185,7 @@ def _instance(context: RequestContext, view: InstanceView) -> InstanceDocument:
 
 def _with_silence(context: RequestContext, view: ServiceView) -> ServiceView:
     """Say which instances are on nodes that gossip suspects: seconds pass until these count as lost, or answer."""
-    state, why = context.services.member_state, "its node does not answer just now"
+    state, why = context.services.member_state, "its node is not responding"
     instances = (
         msgspec.structs.replace(each, why=why) if state(each.node) == "suspect" else each for each in view.instances
     )
@@ -208,7 +210,7 @@ def _key(context: RequestContext, image: str = "") -> str:
     owner, name = named(context)
     meant = [name] if context.forwarded else context.services.services.machine.service_names_meant(owner, name, image)
     if len(meant) > 1:
-        raise InvalidValue("name", name, f"expected one with its project: {first_of(meant, NAMED_MAX)}")
+        raise InvalidValue("name", name, f"The name is ambiguous. Include the project: {first_of(meant, NAMED_MAX)}.")
     return service_key(owner, *(meant or [name]))
 
 

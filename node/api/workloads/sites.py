@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from node.gateway.sites.directory import SiteDirectory
 
 KEY_LENGTH_MAX = 64
-ASLEEP = Parameter("asleep", YES, "start nothing: the first request does")
+ASLEEP = Parameter("asleep", YES, "do not start the site until its first request")
 
 
 class ApplicationDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,11 +70,12 @@ async def want(context: RequestContext, body: SiteRequest) -> Response:
         context.refuse("wait_s", because="a site that stays asleep has no start to wait for")
     if not _for_all(context) and body.user != context.principal.name:
         raise NotPermitted(
-            f"only operators and front ends make sites of others; yours are those of user {_me(context)}"
+            "Only operators and reverse proxies can create sites for other users. "
+            f"You are authenticated as {_me(context)}."
         )
     strangers = body.home and not is_own(body.home, body.user)
     if strangers and not _for_all(context) and not context.services.homes_by_owner:
-        raise InvalidValue("home", body.home, f"expected a folder of yours, such as pool/{body.user}/home")
+        raise InvalidValue("home", body.home, f"Use one of your own directories, such as pool/{body.user}/home.")
     word = FRONT_END if context.principal.role is Role.DOOR else time.time() * (-1 if context.principal.operator else 1)
     site = declared(build_site(body, context.services.applications), word)
     known = await _known(sites, body.backend)
@@ -148,7 +149,7 @@ def document(view: SiteView) -> SiteDocument:
 
 async def _steer(context: RequestContext, act: Callable[[SiteDirectory, str], Awaitable[SiteView]]) -> SiteDocument:
     if context.principal.role is Role.DOOR:
-        raise NotPermitted("tokens of role door make, see and wake sites, and no more")
+        raise NotPermitted("A token with the role `door` can only create, view and wake sites.")
     view = await _visible(context)
     return document(await act(context.services.sites, view.key))
 
@@ -161,7 +162,7 @@ async def _visible(context: RequestContext) -> SiteView:
         if view is not None and (view.owner == _me(context) or _for_all(context)):
             return view
     # One text for both: a foreign site must look like none.
-    raise UnknownSite(f"no site {key[:KEY_LENGTH_MAX]}")
+    raise UnknownSite(f"Site {key[:KEY_LENGTH_MAX]} not found.")
 
 
 async def _known(sites: SiteDirectory, key: str) -> SiteView | None:

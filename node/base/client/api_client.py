@@ -79,7 +79,7 @@ def parse_address(text: str) -> AgentAddress:
     except ValueError:
         host, port = None, None
     if parts.scheme not in ("http", "https") or not host or parts.path not in ("", "/"):
-        raise InvalidValue("node-api", text, "expected an agent's address: http[s]://HOST:PORT or unix:///PATH")
+        raise InvalidValue("node-api", text, "Use an agent address of the form http[s]://HOST:PORT or unix:///PATH.")
     return AgentAddress(label=text, host=host, port=port or 8642, tls=parts.scheme == "https")
 
 
@@ -113,8 +113,10 @@ def _trusted(ca_file: str | None) -> ssl.SSLContext:
     try:
         return trusting(ca_file)
     except OSError as error:
-        why = "it has none" if isinstance(error, ssl.SSLError) else f"it cannot be read: {error.strerror}"
-        raise InvalidValue("ca-file", ca_file, f"expected a file with certificates to trust (PEM); {why}") from None
+        why = "contains no certificates" if isinstance(error, ssl.SSLError) else f"cannot be read: {error.strerror}"
+        raise InvalidValue(
+            "ca-file", ca_file, f"The file {why}. Use a PEM file with the CA certificates to trust."
+        ) from None
 
 
 class Agents:
@@ -181,7 +183,7 @@ class Agents:
             while chunk := response.piece(CHUNK_BYTES):
                 yield chunk
         except (OSError, BadAnswer) as error:
-            raise AgentUnreachable(label, f"the connection broke ({_reason(error)})") from error
+            raise AgentUnreachable(label, f"the connection was lost ({_reason(error)})") from error
         finally:
             connection.close()
 
@@ -190,7 +192,7 @@ class Agents:
         try:
             data = response.read(ANSWER_BYTES_MAX)
         except (OSError, BadAnswer) as error:
-            raise AgentUnreachable(label, f"the connection broke ({_reason(error)})") from error
+            raise AgentUnreachable(label, f"the connection was lost ({_reason(error)})") from error
         finally:
             connection.close()
         if response.status >= 400:
@@ -213,10 +215,10 @@ class Agents:
             return connection, connection.answer(), address.label
         except TimeoutError as error:
             connection.close()
-            raise AgentUnreachable(address.label, f"no answer within {read_timeout_s:g} s") from error
+            raise AgentUnreachable(address.label, f"no response within {read_timeout_s:g} s") from error
         except (OSError, BadAnswer) as error:
             connection.close()
-            raise AgentUnreachable(address.label, f"the connection broke ({_reason(error)})") from error
+            raise AgentUnreachable(address.label, f"the connection was lost ({_reason(error)})") from error
         except BaseException:
             connection.close()
             raise
@@ -230,7 +232,7 @@ class Agents:
                 failure = error
         labels = [address.label for address in self.places]
         tried = ", ".join(labels[:3]) + (", ..." if len(labels) > 3 else "")
-        why = _reason(failure) if failure else "no address is known"
+        why = _reason(failure) if failure else "no address is configured"
         raise NoAgent(tried, f"{why}; {self._advice}" if self._advice else why)
 
 
@@ -272,9 +274,9 @@ def _reason(error: Exception) -> str:
     if isinstance(error, FileNotFoundError):
         return "no such socket"
     if distrust := getattr(error, "verify_message", ""):
-        return f"its certificate is not trusted: {distrust}; --ca-file or FOFOCA_CA_FILE name whom to trust"
+        return f"its certificate is not trusted ({distrust}). Set --ca-file or FOFOCA_CA_FILE to the CA certificate"
     if getattr(error, "reason", "") == "WRONG_VERSION_NUMBER":
-        return "it does not speak TLS; say http://"
+        return "it does not use TLS. Use http:// in the address"
     if isinstance(error, OSError) and error.strerror:
         return error.strerror.lower()
     return str(error) or type(error).__name__

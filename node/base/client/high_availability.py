@@ -34,7 +34,8 @@ def order(
             return told
         if time.monotonic() > deadline_s:
             raise StillMoving(
-                f"the records of {', '.join(told['moving'])} are still on their way; see `fofoca cluster`"
+                f"The job records of {', '.join(told['moving'])} are still being migrated. "
+                "Run `fofoca cluster` to check the progress."
             )
         meanwhile()
         time.sleep(LOOK_S)

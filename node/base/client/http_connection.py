@@ -97,7 +97,7 @@ class Response:
         self._chunked = fields.get("transfer-encoding", "").lower() == "chunked"
         length = fields.get("content-length", "")
         if length and not length.isdigit():
-            raise BadAnswer("its length is no number")
+            raise BadAnswer("the response has an invalid Content-Length")
         self._left = 0 if self._chunked else int(length) if length else None
         self._ended = status in (204, 304)
 
@@ -108,7 +108,7 @@ class Response:
             pieces.append(piece)
             size += len(piece)
             if size > bytes_max:
-                raise BadAnswer(f"it answers with more than {bytes_max >> 20} MiB")
+                raise BadAnswer(f"the response is larger than {bytes_max >> 20} MiB")
         return b"".join(pieces)
 
     def piece(self, bytes_max: int) -> bytes:
@@ -120,7 +120,7 @@ class Response:
         piece = self._received.piece(bytes_max if self._left is None else min(bytes_max, self._left))
         if self._left is not None:
             if not piece:
-                raise BadAnswer("it ended in the middle of an answer")
+                raise BadAnswer("the response is truncated")
             self._left -= len(piece)
             if self._chunked and not self._left:
                 self._received.line()
@@ -131,7 +131,7 @@ class Response:
         try:
             size = int(line.split(b";")[0], 16)
         except ValueError:
-            raise BadAnswer("a piece of its answer has no length") from None
+            raise BadAnswer("the response has an invalid chunk size") from None
         if not size:
             self._ended = True
             while self._received.line():
@@ -142,12 +142,14 @@ class Response:
 def _head(received: _Received) -> tuple[int, dict[str, str]]:
     words = received.line().decode("latin-1").split(" ", 2)
     if not words[0].startswith("HTTP/1.") or len(words) < 2 or not words[1].isdigit():
-        raise BadAnswer("it does not speak HTTP" if words != [""] else "it closed the connection without an answer")
+        raise BadAnswer(
+            "the response is not HTTP" if words != [""] else "the server closed the connection without a response"
+        )
     fields, size = {}, 0
     while line := received.line():
         name, _, value = line.decode("latin-1").partition(":")
         fields[name.strip().lower()] = value.strip()
         size += len(line)
         if size > HEAD_BYTES_MAX:
-            raise BadAnswer("the head of its answer does not end")
+            raise BadAnswer("the response header is too long")
     return int(words[1]), fields

@@ -16,7 +16,7 @@ def encode_body(body: Any) -> bytes:
         return json.dumps(body, ensure_ascii=False).encode()
     except UnicodeEncodeError:
         field, text = next(_no_texts(body, "body"))
-        raise InvalidValue(field, readable(text), "expected UTF-8") from None
+        raise InvalidValue(field, readable(text), "The value must be UTF-8 text.") from None
 
 
 def is_text(text: str) -> bool:

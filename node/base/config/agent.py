@@ -71,11 +71,15 @@ class AgentConfig:
         if self.cluster.key_file is None:
             for name, host in (("gossip.host", self.gossip.host), ("api.host", self.api.host)):
                 if not is_loopback(host):
-                    raise InvalidConfig(name, host, "expected a loopback address, or cluster.key_file to be set")
+                    raise InvalidConfig(name, host, "Use a loopback address, or set cluster.key_file.")
         if self.door.listen is not None:
             split_address("door.listen", self.door.listen)
         if len(str(self.socket_path)) > 101:
-            raise InvalidConfig("node.data_dir", self.node.data_dir, "expected a shorter path, or api.unix_socket set")
+            raise InvalidConfig(
+                "node.data_dir",
+                self.node.data_dir,
+                "The path is too long for the agent's socket. Use a shorter path, or set api.unix_socket.",
+            )
 
     @property
     def node_name(self) -> str:
@@ -113,9 +117,9 @@ def load(path: Path) -> AgentConfig:
     try:
         tables = read_toml(path)
     except OSError as error:
-        raise InvalidConfig("config", str(path), f"expected a readable file ({error.strerror})") from None
+        raise InvalidConfig("config", str(path), f"The file cannot be read: {error.strerror}.") from None
     except BadText as error:
-        raise InvalidConfig("config", str(path), f"expected TOML: {error}") from None
+        raise InvalidConfig("config", str(path), f"The file must be valid TOML: {error}.") from None
     return from_tables(tables)
 
 

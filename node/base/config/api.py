@@ -9,7 +9,7 @@ from node.base.errors import InvalidConfig
 
 
 @dataclass(frozen=True, kw_only=True)
-class ApiSection(Section, name="api", about="The HTTP API, for users and for other nodes."):
+class ApiSection(Section, name="api", about="The HTTP API, which serves users and other nodes."):
     host: str = setting("127.0.0.1", "Address to listen on.")
     port: int = setting(8642, "TCP port.", low=1, high=65_535)
     unix_socket: str | None = setting(
@@ -17,40 +17,41 @@ class ApiSection(Section, name="api", about="The HTTP API, for users and for oth
         "Path of the local socket (mode 0600).",
         unset="run/api.sock in node.data_dir",
         pattern=r"/.{1,100}",
-        expected="an absolute path of 101 characters at most (a limit of the kernel)",
+        expected="an absolute path of at most 101 characters (a kernel limit)",
     )
     tls_cert: str | None = setting(
         None,
-        "File of the certificate that users are shown, and of those that sign it (PEM). Users then speak HTTPS on "
-        "api.port, and HTTPS alone; other nodes go on with their own sealed calls there.",
-        unset="plain HTTP: tokens can be read on the way, unless it is on this host or behind a front end with TLS",
+        "PEM file with the server certificate and its chain. If it is set, users must use HTTPS on api.port. "
+        "Other nodes continue to use their own encrypted calls on that port.",
+        unset="plain HTTP, which exposes tokens unless clients are on this host or use a reverse proxy with TLS",
         **PATH,
     )
     tls_key: str | None = setting(
         None,
-        "File of its private key (PEM, without a passphrase); both are read when the agent starts.",
-        unset="none; needed with api.tls_cert",
+        "PEM file with the certificate's private key, without a passphrase. The agent reads both files at startup.",
+        unset="none (required if api.tls_cert is set)",
         **PATH,
     )
     body_bytes_max: int = setting(
         8 << 20,
-        "Largest body of a request; uploads of images are bounded by api.image_bytes_max.",
-        trade_off="A caller can make the node keep that much in memory at once.",
+        "Maximum size of a request body. Image uploads are limited by api.image_bytes_max instead.",
+        trade_off="A caller can make the node hold this much data in memory.",
         low=64 << 10,
         high=256 << 20,
     )
-    image_bytes_max: int = setting(16 << 30, "Largest image that may be uploaded.", low=1 << 20, high=1 << 40)
+    image_bytes_max: int = setting(16 << 30, "Maximum size of an uploaded image.", low=1 << 20, high=1 << 40)
     connections_max: int = setting(
         1_000,
-        "How many connections are served at once; more wait in the kernel's queue.",
-        trade_off="Each costs a file descriptor and about 50 KB.",
+        "Maximum number of concurrent connections. Further connections wait in the kernel's queue.",
+        trade_off="Each connection uses a file descriptor and about 50 KB of memory.",
         low=8,
         high=100_000,
     )
     stall_timeout_s: float = setting(
         30.0,
-        "How long a client may take for the next piece of a request it sends or of an answer it reads.",
-        trade_off="Shorter frees what slow or hostile clients hold; longer serves bad lines.",
+        "How long a client may stall while it sends a request or reads a response.",
+        trade_off="A shorter timeout frees the resources of slow or hostile clients sooner. "
+        "A longer one tolerates bad connections.",
         low=1,
         high=3_600,
     )
@@ -59,4 +60,6 @@ class ApiSection(Section, name="api", about="The HTTP API, for users and for oth
         super().__post_init__()
         if (self.tls_cert is None) != (self.tls_key is None):
             missing, other = ("tls_key", "tls_cert") if self.tls_key is None else ("tls_cert", "tls_key")
-            raise InvalidConfig(f"api.{missing}", "", f"expected a path, as api.{other} is set: TLS needs both")
+            raise InvalidConfig(
+                f"api.{missing}", "", f"Set it to a path. api.{other} is set, and TLS requires both settings."
+            )

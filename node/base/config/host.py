@@ -14,46 +14,50 @@ USERS_SOCKET = "/run/fofoca/api.sock"
 
 @dataclass(frozen=True, kw_only=True)
 class HostSection(
-    Section, name="host", about="This host's own accounts, files and network, as far as jobs may have them."
+    Section,
+    name="host",
+    about="The local accounts that can use the cluster, and their jobs' access to this host's files and network.",
 ):
     users: tuple[str, ...] | None = setting(
         None,
-        "Accounts of this host that use the cluster as themselves, without a token: names, and groups as @NAME, such "
-        'as ["@hpc", "ana"]; []: none. The kernel tells the agent which account calls. root is an administrator.',
-        unset="ordinary accounts: those from UID_MIN of /etc/login.defs on",
+        "Local accounts that can use the cluster without a token. List user names, and groups as @NAME, such as "
+        '["@hpc", "ana"]. [] allows none. The kernel identifies the calling account. root is an administrator.',
+        unset="all regular accounts (uid at least UID_MIN in /etc/login.defs)",
         pattern=r"@?[A-Za-z0-9_][A-Za-z0-9._-]{0,63}",
-        expected="names of accounts, and of groups with @ before them",
+        expected="user names, or group names prefixed with @",
     )
     socket: str | None = setting(
         None,
-        "Path of the socket for them (mode 0666), in a folder of its own; jobs find that at /run/fofoca.",
-        unset=f"{USERS_SOCKET} where node.data_dir is left as it is, else none",
+        "Path of the socket for local accounts (mode 0666). Give it a dedicated directory, which jobs see as "
+        "/run/fofoca.",
+        unset=f"{USERS_SOCKET} if node.data_dir has its default value, otherwise none",
         pattern=r"/.{1,100}",
-        expected="an absolute path of 101 characters at most (a limit of the kernel)",
+        expected="an absolute path of at most 101 characters (a kernel limit)",
     )
     files: bool = setting(
         True,
-        "Whether jobs of these users may run in this host's own files (`--image host`), which they read as they would "
-        "when logged in.",
+        "Whether jobs of local accounts can run on this host's file system (`--image host`), with the same read access "
+        "as a login session.",
     )
     network: bool = setting(
         False,
-        "Whether jobs of these users may have this host's own network (`--network host`): for MPI, and what needs "
-        "Infiniband.",
-        trade_off="Nothing then parts them from what listens on loopback here, and from each other.",
+        "Whether jobs of local accounts can use this host's network (`--network host`), for example for MPI or "
+        "InfiniBand.",
+        trade_off="Such jobs are not isolated from each other or from services on this host's loopback interface.",
     )
     writable: tuple[str, ...] = setting(
         ("/home",),
-        "Folders of this host that jobs of these users have, with their own rights: shared homes and scratch space.",
-        trade_off="They can only read all other folders.",
+        "Host directories that jobs of local accounts can write to with their own permissions, such as shared home "
+        "directories and scratch space.",
+        trade_off="All other directories are read-only.",
         pattern=r"/.+",
         expected="absolute paths",
     )
 
     environment: tuple[str, ...] = setting(
         (),
-        'Variables of all jobs of these users, such as ["MODULEPATH=/sw/modules", "OMP_PROC_BIND=true"]; what a job '
-        "brings of the same names goes before them.",
+        'Environment variables for all jobs of local accounts, such as ["MODULEPATH=/sw/modules", '
+        '"OMP_PROC_BIND=true"]. Variables that a job sets take precedence.',
         pattern=r"[A-Za-z_][A-Za-z0-9_]*=[^\x00]*",
         expected="NAME=VALUE",
     )
@@ -65,5 +69,8 @@ class HostSection(
             plain = all(PLAIN.fullmatch(word) and word not in (".", "..") for word in words)
             if not plain or (f"/{words[0]}" in OWN and folder.rstrip("/") != "/tmp"):  # noqa: S108
                 raise InvalidConfig(
-                    "host.writable", folder, f"expected folders of plain names, not in {', '.join(OWN)} (but /tmp)"
+                    "host.writable",
+                    folder,
+                    f"Use a path of letters, digits and the characters _.+- that is outside {', '.join(OWN)}. "
+                    "/tmp itself is allowed.",
                 )

@@ -14,85 +14,90 @@ PASSWORD_BYTES_MAX = 4_096
 
 @dataclass(frozen=True, kw_only=True)
 class LedgerSection(
-    Section, name="ledger", about="Where the record of this home's jobs is kept; [ledger.md](ledger.md) tells more."
+    Section, name="ledger", about="Where this node stores the records of its jobs. See [ledger.md](ledger.md)."
 ):
     kind: str = setting(
         "sqlite",
-        "A file in the data directory (sqlite), or an etcd cluster (etcd): then jobs survive the loss of their home "
-        "for good.",
-        trade_off="sqlite needs nothing else and is faster; etcd has to be looked after, and without it nothing new is "
-        "taken.",
+        "The storage backend: a file in the data directory (sqlite) or an etcd cluster (etcd). "
+        "With etcd, jobs survive the permanent loss of their home node.",
+        trade_off="sqlite is faster and has no dependencies. etcd needs maintenance, and no new jobs are accepted "
+        "while it "
+        "is unavailable.",
         choices=("sqlite", "etcd"),
     )
     etcd_urls: tuple[str, ...] = setting(
         (),
-        'Client URLs of etcd\'s members, such as ["https://10.0.0.5:2379"]; asked one after the other.',
+        'Client URLs of the etcd members, such as ["https://10.0.0.5:2379"]. They are tried in turn.',
         pattern=r"https?://[^\s/]+/?",
         expected="URLs such as https://10.0.0.5:2379",
     )
     etcd_prefix: str = setting(
         "/fofoca",
-        "The beginning of all keys' names.",
+        "Prefix of all etcd keys.",
         pattern=r"(/[A-Za-z0-9._-]+)+",
         expected="a path such as /fofoca",
     )
     etcd_ca_file: str | None = setting(
         None,
-        "File with the certificates (PEM) that etcd's are signed by.",
-        unset="those that the host trusts",
+        "PEM file with the CA certificates that verify etcd's certificates.",
+        unset="the host's trusted CAs",
         **PATH,
     )
     etcd_cert_file: str | None = setting(
         None,
-        "File with this node's certificate (PEM), for etcds that ask for one.",
+        "PEM file with this node's client certificate, if etcd requires one.",
         unset="no certificate",
         **PATH,
     )
     etcd_key_file: str | None = setting(
         None,
-        "File with the key of etcd_cert_file.",
+        "File with the private key for etcd_cert_file.",
         unset="no key",
         **PATH,
     )
-    etcd_user: str | None = setting(None, "User of etcd.", unset="etcd asks for none")
+    etcd_user: str | None = setting(None, "User name for etcd authentication.", unset="no authentication")
     etcd_password_file: str | None = setting(
         None,
-        "File with the user's password.",
+        "File with the password of etcd_user.",
         unset="no password",
         **PATH,
     )
     etcd_lease_s: float | None = setting(
         None,
-        "How long a home that is silent still holds its record.",
-        unset="20 seconds in the etcd of `etcd_urls`, 8 in the one that the cluster's hosts run",
-        trade_off="Shorter lets another node stand in sooner; longer forgives etcd's own pauses.",
+        "Duration of a home node's lease on its ledger. An unresponsive node holds the ledger until the lease expires.",
+        unset="20 seconds with an external etcd (`etcd_urls`), 8 with the managed etcd",
+        trade_off="A shorter lease allows faster failover. A longer one tolerates longer pauses of etcd.",
         low=2,
         high=3_600,
     )
     member_port: int = setting(
         7947,
-        "TCP port of this host's member of the etcd that the cluster's hosts run themselves, where it has one; members "
-        "hear each other at the next one.",
+        "Client TCP port of this host's member of the managed etcd, if it runs one. "
+        "Members communicate with each other on the next higher port.",
         low=1,
         high=65_534,
     )
     member_away_s: float = setting(
         3_600.0,
-        "How long the host of such a member may be away, or drained, before another host takes its place.",
-        trade_off="Shorter lets the next host be lost sooner; longer copies less for hosts that are only being mended.",
+        "How long the host of a managed etcd member may be unreachable or drained before another host replaces it.",
+        trade_off="A shorter time restores fault tolerance sooner. A longer one avoids copying data for hosts that are "
+        "only "
+        "under repair.",
         low=5,
         high=30 * 86_400,
     )
     stand_in: bool = setting(
         True,
-        "Whether this node stands in for failed homes whose ledger is etcd, too.",
-        trade_off="Each costs about 6 MB of memory for as long as it lasts.",
+        "Whether this node takes over the jobs of failed home nodes whose ledger is also in etcd.",
+        trade_off="Each takeover uses about 6 MB of memory while it lasts.",
     )
     stand_in_after_s: float | None = setting(
         None,
-        "How long a home must have failed before another node stands in for it.",
-        unset="60 seconds with the etcd of `etcd_urls`, 5 with the one that the cluster's hosts run",
-        trade_off="Shorter serves its jobs sooner; longer forgives hosts that are only being restarted.",
+        "How long a home node must have been failed before another node takes over its jobs.",
+        unset="60 seconds with an external etcd (`etcd_urls`), 5 with the managed etcd",
+        trade_off="A shorter time makes the jobs available sooner. A longer one avoids failover for hosts that are "
+        "only "
+        "rebooting.",
         low=1,
         high=86_400,
     )
@@ -100,12 +105,14 @@ class LedgerSection(
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.kind == "etcd" and not self.etcd_urls:
-            raise InvalidConfig("ledger.etcd_urls", "[]", "expected at least one URL where ledger.kind is etcd")
+            raise InvalidConfig("ledger.etcd_urls", "[]", "At least one URL is required when ledger.kind is etcd.")
         if self.etcd_key_file is not None and self.etcd_cert_file is None:
-            raise InvalidConfig("ledger.etcd_key_file", self.etcd_key_file, "expected ledger.etcd_cert_file beside it")
+            raise InvalidConfig(
+                "ledger.etcd_key_file", self.etcd_key_file, "This setting also requires ledger.etcd_cert_file."
+            )
         if self.etcd_password_file is not None and self.etcd_user is None:
             path = self.etcd_password_file
-            raise InvalidConfig("ledger.etcd_password_file", path, "expected ledger.etcd_user beside it")
+            raise InvalidConfig("ledger.etcd_password_file", path, "This setting also requires ledger.etcd_user.")
 
     @property
     def lease_s(self) -> float:
@@ -126,6 +133,8 @@ class LedgerSection(
                 return decode_text(file.read(PASSWORD_BYTES_MAX)).strip()
         except OSError as error:
             path = self.etcd_password_file
-            raise InvalidConfig("ledger.etcd_password_file", path, f"expected a readable file ({error})") from None
+            raise InvalidConfig("ledger.etcd_password_file", path, f"The file cannot be read: {error}.") from None
         except BadText:  # its text quotes the content, which must stay secret
-            raise InvalidConfig("ledger.etcd_password_file", self.etcd_password_file, "expected UTF-8") from None
+            raise InvalidConfig(
+                "ledger.etcd_password_file", self.etcd_password_file, "The file must contain UTF-8 text."
+            ) from None

@@ -8,8 +8,8 @@ from node.base.notation.quantities import parse_size
 RATES = {"read": "read_bytes", "write": "write_bytes", "read-ops": "read_ops", "write-ops": "write_ops"}
 UNLIMITED = -1
 _IN_BYTES = ("as", "core", "data", "fsize", "memlock", "msgqueue", "rss", "stack")
-_EXPECTED_RATES = "expected rates such as read=10M,write-ops=100"
-_EXPECTED_AMOUNT = "expected a number, or unlimited"
+_EXPECTED_RATES = "Use rates such as read=10M,write-ops=100."
+_EXPECTED_AMOUNT = "Use a number or the word 'unlimited'."
 
 
 def parse_rates(text: str, field: str) -> dict[str, int]:

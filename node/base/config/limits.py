@@ -14,59 +14,59 @@ NAME = r"[a-z0-9]([a-z0-9_-]{0,30}[a-z0-9])?"
 
 @dataclass(frozen=True, kw_only=True)
 class LimitsSection(
-    Section, name="limits", about="Limits of tasks: what holds where a job says nothing, and what it may ask."
+    Section, name="limits", about="Default limits for tasks, and the maximum limits that a job can request."
 ):
     swap_bytes_max: int = setting(
         0,
-        "How much swap a task may ask for beyond its memory.",
-        trade_off="Swap is not reserved: tasks that use it slow the whole host down.",
+        "Maximum swap space that a task can request in addition to its memory.",
+        trade_off="Swap is not reserved, and tasks that use it slow down the whole host.",
         low=0,
         high=1 << 50,
     )
     exclusive_cores_max: int | None = setting(
         None,
-        "How many cores tasks may own, so that nobody else runs on them.",
-        trade_off="All others share the rest.",
-        unset="all but one; none where resources.cpu_milli is set, for then other nodes may share the host",
+        "Maximum total number of cores that tasks can use exclusively.",
+        trade_off="All other tasks share the remaining cores.",
+        unset="all cores but one, or none if resources.cpu_milli is set, because other nodes may then share the host",
         low=0,
         high=4_096,
     )
     disks: dict[str, str] = setting(  # noqa: RUF009 (it is a field, with a factory of its own)
         dict,
-        'Disks whose rates jobs may ask to have limited, by name, such as { fast = "/dev/nvme0n1" }; a path on the '
-        "disk will do. The disk of node.data_dir needs no name.",
-        unset="that disk alone",
+        'Disks on which jobs can request I/O rate limits, by name, such as { fast = "/dev/nvme0n1" }. '
+        "Any path on the disk also works. The disk of node.data_dir does not need an entry.",
+        unset="only the disk of node.data_dir",
         pattern=NAME,
-        expected="names of small letters, digits, _ and -",
+        expected="names of lowercase letters, digits, _ and -",
     )
     disk_rates: str = setting(
         "",
-        "Rates of each task on the disk of node.data_dir where its job asks for none, such as "
+        "Default I/O rate limits for each task on the disk of node.data_dir, such as "
         "`read=50M,write=20M,read-ops=2000`.",
-        unset="not limited",
+        unset="unlimited",
     )
     devices: dict[str, str] = setting(  # noqa: RUF009
         dict,
-        'Devices that jobs may use, by name, each PATH[:ACCESS], such as { fuse = "/dev/fuse", kvm = "/dev/kvm:rw" }. '
-        "ACCESS is of r, w and m (make a node), by default rw.",
-        trade_off="A device is a door to the host's kernel; name none that you would not give to a stranger.",
-        unset="none but null, zero, full, random, urandom, tty and the container's own terminals",
+        'Devices that jobs can use, as PATH[:ACCESS] by name, such as { fuse = "/dev/fuse", kvm = "/dev/kvm:rw" }. '
+        "ACCESS combines r, w and m (mknod). The default is rw.",
+        trade_off="A device exposes the host's kernel. List only devices that you would give to an untrusted user.",
+        unset="only null, zero, full, random, urandom, tty and the container's own terminals",
         pattern=NAME,
-        expected="names of small letters, digits, _ and -",
+        expected="names of lowercase letters, digits, _ and -",
     )
     rlimits: dict[str, str] = setting(  # noqa: RUF009
         dict,
-        'Limits of each process where the job names none: SOFT[:HARD], such as { nofile = "1024:65536", core = "0" }.',
-        unset="no core dumps, 1024 open files (raisable to 65536), all else as the agent's own",
+        'Default per-process limits as SOFT[:HARD], such as { nofile = "1024:65536", core = "0" }.',
+        unset="no core dumps, 1024 open files (hard limit 65536), and otherwise the agent's limits",
         pattern="|".join(RLIMITS),
-        expected="names of setrlimit(2) in small letters",
+        expected="lowercase resource names from setrlimit(2)",
     )
     rlimits_max: dict[str, str] = setting(  # noqa: RUF009
         dict,
-        'The most that a job may ask for of each, such as { nofile = "100000", memlock = "1G" }.',
-        unset="the agent's own hard limits",
+        'Maximum per-process limits that a job can request, such as { nofile = "100000", memlock = "1G" }.',
+        unset="the agent's hard limits",
         pattern="|".join(RLIMITS),
-        expected="names of setrlimit(2) in small letters",
+        expected="lowercase resource names from setrlimit(2)",
     )
 
     def __post_init__(self) -> None:

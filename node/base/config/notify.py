@@ -10,28 +10,30 @@ from node.base.errors import InvalidConfig
 
 
 @dataclass(frozen=True, kw_only=True)
-class NotifySection(Section, name="notify", about="Notifications when jobs that were submitted here begin or end."):
-    urls: bool = setting(True, "Whether jobs may have a URL called (`--notify`).")
+class NotifySection(
+    Section, name="notify", about="Notifications that are sent when jobs submitted to this node start or finish."
+):
+    urls: bool = setting(True, "Whether jobs can request webhook notifications (`--notify`).")
     url_networks: tuple[str, ...] = setting(
         (),
-        'Networks that are called besides, such as ["127.0.0.0/8"].',
-        unset="every address but this host's own, loopback, link-local and reserved ones, and clouds' metadata",
-        trade_off="A program that listens there may take a request from this host for an operator's.",
+        'Additional networks that webhooks can call, such as ["127.0.0.0/8"].',
+        unset="all addresses except this host's own, loopback, link-local, reserved and cloud metadata addresses",
+        trade_off="A service in these networks may trust a request because it comes from this host.",
     )
     sendmail: str | None = setting(
         None,
-        "The program that sends mail, called as `sendmail -i -- ADDRESS`.",
-        unset="/usr/sbin/sendmail, if it is there",
+        "The program that sends mail. It is run as `sendmail -i -- ADDRESS`.",
+        unset="/usr/sbin/sendmail, if it exists",
         pattern=r"/.+",
         expected="an absolute path",
     )
     mail_to: tuple[str, ...] | None = setting(
         None,
-        "Allowed receivers: addresses, users of this host, @DOMAIN for all of one, such as "
-        '["@example.org", "root"]; []: nobody.',
-        unset="anybody, for operators and this host's own users, who could write to them anyway; nobody for others",
+        'Allowed recipients: addresses, local user names, or @DOMAIN for a whole domain, such as ["@example.org", '
+        '"root"]. [] allows none.',
+        unset="any recipient for operators and local accounts, who can send mail anyway, and none for other users",
         pattern=r"@?[A-Za-z0-9_][A-Za-z0-9._%+@-]{0,318}",
-        expected="addresses, and domains with @ before them",
+        expected="addresses, or domains prefixed with @",
     )
 
     def __post_init__(self) -> None:
@@ -40,4 +42,4 @@ class NotifySection(Section, name="notify", about="Notifications when jobs that 
             try:
                 ipaddress.ip_network(text)
             except ValueError:
-                raise InvalidConfig("notify.url_networks", text, "expected networks, such as 10.0.0.0/8") from None
+                raise InvalidConfig("notify.url_networks", text, "Use a network such as 10.0.0.0/8.") from None

@@ -26,16 +26,16 @@ def to_toml(config: AgentConfig) -> str:
 
 def document() -> str:
     lines = [
-        "# The agent's configuration",
+        "# Agent configuration",
         "",
-        "`fofoca agent --config FILE` reads TOML. Every setting has a default; an empty file makes a node of its own",
-        "on loopback. Unknown settings and wrong values are refused at start. Sizes take `64M` or `1.5G` (powers of",
-        "1024) beside plain bytes, durations `500ms`, `30s`, `5m` or `1h` beside plain seconds, cores `1.5` or",
-        "`250m` (as texts) beside plain millicores.",
+        "`fofoca agent --config FILE` reads a TOML file. Every setting has a default, and an empty file gives a",
+        "standalone node on loopback. The agent rejects unknown settings and invalid values at startup. Write sizes as",
+        "bytes or as `64M` or `1.5G` (powers of 1024), durations as seconds or as `500ms`, `30s`, `5m` or `1h`, and",
+        "CPU amounts as millicores or as a string such as `1.5` (cores) or `250m`.",
     ]
     for section in all_sections():
         lines += ["", f"## [{section.section}]", "", section.about, ""]
-        lines += ["| setting | type, bound | default | meaning |", "|---|---|---|---|"]
+        lines += ["| setting | type and range | default | description |", "|---|---|---|---|"]
         lines += [_documented(entry, kind) for entry, kind in fields_of(section)]
     return "\n".join(lines) + "\n"
 

@@ -30,7 +30,7 @@ _QUANTITIES: dict[str, Callable[[str, str], float]] = {
     "_s": parse_duration,
     "_milli": parse_cpu,
 }
-_TYPE_NAMES = {int: "a whole number", float: "a number", str: "a text", bool: "true or false"}
+_TYPE_NAMES = {int: "an integer", float: "a number", str: "a string", bool: "true or false"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,7 +83,7 @@ class Section:
     def read(cls, table: object) -> Self:
         """Make a section of a TOML table; unknown keys, wrong types and values out of range raise InvalidConfig."""
         if not isinstance(table, dict):
-            raise InvalidConfig(cls.section, table, f"expected a table [{cls.section}]")
+            raise InvalidConfig(cls.section, table, f"It must be a table, written as [{cls.section}].")
         kinds = {field.name: kind for field, kind in fields_of(cls)}
         values = {}
         for key, value in table.items():
@@ -97,7 +97,9 @@ def unknown_key(key: str, known: list[str]) -> str:
     import difflib  # needed only after a typing error
 
     close = difflib.get_close_matches(key, known, n=1)
-    return "there is no such setting" + (f", did you mean `{close[0]}`?" if close else f"; known: {', '.join(known)}")
+    return "There is no such setting." + (
+        f" Did you mean `{close[0]}`?" if close else f" The valid settings are: {', '.join(known)}."
+    )
 
 
 def fields_of(cls: type[Section]) -> list[tuple[dataclasses.Field[Any], Any]]:
@@ -114,11 +116,13 @@ def kind_in_words(name: str, kind: Any) -> str:
     """Return a field's type as a reader of the documentation would say it."""
     kind, _ = _plain_kind(kind)
     if typing.get_origin(kind) is tuple:
-        return "list of texts"
+        return "list of strings"
     if typing.get_origin(kind) is dict:
-        return "table of texts"
+        return "table of strings"
     suffix = _quantity_suffix(name)
-    return {"_bytes": "size", "_s": "duration", "_milli": "cores"}.get(suffix, _TYPE_NAMES[kind].removeprefix("a "))
+    return {"_bytes": "size", "_s": "duration", "_milli": "cores"}.get(
+        suffix, _TYPE_NAMES[kind].removeprefix("a ").removeprefix("an ")
+    )
 
 
 def bound_in_words(declaration: Declaration) -> str:
@@ -182,8 +186,8 @@ def _check(name: str, value: Any, kind: Any, declaration: Declaration) -> None:
 
 def _check_collection(name: str, value: Any, kind: Any, declaration: Declaration) -> None:
     if not isinstance(value, kind) or len(value) > LIST_LENGTH_MAX:
-        words = "a list of texts" if kind is tuple else "a table of texts"
-        raise InvalidConfig(name, value, _expected(declaration, f"{words}, {LIST_LENGTH_MAX} at most"))
+        words = "a list of strings" if kind is tuple else "a table of strings"
+        raise InvalidConfig(name, value, _expected(declaration, f"{words} with at most {LIST_LENGTH_MAX} entries"))
     for item in value:
         _check_text(name, item, declaration)
     if isinstance(value, dict):
@@ -198,11 +202,15 @@ def _check_text(name: str, value: Any, declaration: Declaration) -> None:
     if sound and declaration.pattern:
         sound = re.fullmatch(declaration.pattern, value, re.ASCII) is not None
     if not sound:
-        raise InvalidConfig(name, value, _expected(declaration, "a text"))
+        raise InvalidConfig(name, value, _expected(declaration, "a string"))
 
 
 def _expected(declaration: Declaration, kind: str) -> str:
     if declaration.expected:
-        return f"expected {declaration.expected}"
+        return f"Use {declaration.expected}."
     bound = bound_in_words(declaration)
-    return f"expected {bound}" if declaration.choices else f"expected {kind} {bound}".rstrip()
+    return (
+        f"The value must be {bound}."
+        if declaration.choices
+        else f"The value must be {kind}{' ' if bound else ''}{bound}.".rstrip()
+    )

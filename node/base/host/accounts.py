@@ -60,9 +60,9 @@ class Accounts:
         try:
             here = pwd.getpwnam(user.name)
         except KeyError:
-            raise OtherAccount(f"this host has no account {user.name}") from None
+            raise OtherAccount(f"account {user.name} does not exist on this host") from None
         if here.pw_uid != user.uid:
-            raise OtherAccount(f"the account {user.name} has uid {here.pw_uid} here, not {user.uid}")
+            raise OtherAccount(f"account {user.name} has uid {here.pw_uid} on this host instead of {user.uid}")
         if len(self._same) >= REMEMBERED_MAX:
             self._same.clear()
         self._same[user.name, user.uid] = time.monotonic()

@@ -65,8 +65,8 @@ def take_inventory(
     for name, offered in allocatable.items():
         if offered <= 0:
             raise HostError(
-                f"{name}: the reserve ({capacity.get(name) - offered}) leaves nothing of the capacity"
-                f" ({capacity.get(name)}); lower the reserve in [resources]"
+                f"The {name} reserve ({capacity.get(name) - offered}) leaves nothing of the capacity "
+                f"({capacity.get(name)}). Lower the reserve in [resources]."
             )
     labels = {
         "kernel": platform.release(),

@@ -27,9 +27,9 @@ def login_environment() -> dict[str, str]:
             stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, timeout=WAIT_S, check=False,
         )  # fmt: skip
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise NodeError(f"the login environment can't be had of {shell}: {error}") from None
+        raise NodeError(f"Cannot read the login environment from {shell}: {error}.") from None
     _, marker, text = ran.stdout.decode("utf-8", "surrogateescape").partition(f"{BEGIN}\n")
     if not marker:
-        raise NodeError(f"the login environment can't be had of {shell}: it ended with code {ran.returncode}")
+        raise NodeError(f"Cannot read the login environment from {shell}: the shell exited with code {ran.returncode}.")
     pairs = (each.partition("=") for each in text.split("\0") if each)
     return {name: value for name, _, value in pairs if name not in ("_", "SHLVL", "PWD", "OLDPWD")}

@@ -83,7 +83,7 @@ def public_python() -> str:
         if python and is_public(python) and _is_version(python):
             return python
     raise NoPublicPython(
-        f"no account but root can run {os.path.realpath(sys.executable)}; install python{VERSION} for all of this host"
+        f"Only root can run {os.path.realpath(sys.executable)}. Install python{VERSION} for all users of this host."
     )
 
 
@@ -124,7 +124,7 @@ def _folder_of(module: str) -> Path:
 
     spec = importlib.util.find_spec(module)
     assert spec is not None
-    assert spec.origin is not None, f"{module} is a module with a file"
+    assert spec.origin is not None, f"{module} is loaded from a file"
     return Path(spec.origin).parent
 
 
@@ -146,7 +146,7 @@ def _copied(library: Path) -> Path:
     for outdated in sorted(library.iterdir(), key=lambda each: each.stat().st_mtime_ns)[:-1]:
         shutil.rmtree(outdated)
     if shutil.disk_usage(library).free < sum(source.stat().st_size for source in files.values()) + ROOM_LEFT_BYTES:
-        raise NoPublicPython(f"the disk of {library} has no room for a copy of the modules that programs need")
+        raise NoPublicPython(f"Cannot copy Fofoca's modules to {library}: there is not enough free disk space.")
     fresh = library / f".{copy.name}.{os.getpid()}"
     try:
         for name, source in files.items():

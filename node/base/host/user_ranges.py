@@ -55,7 +55,8 @@ class UserRanges:
         for id in ids:
             if self.is_container(id):
                 raise RangeTaken(
-                    f"containers run under ids such as {id} here; an operator can move them (runtime.first_user_id)"
+                    f"Id {id} is in a range that containers use on this node. "
+                    "An operator can move the ranges with runtime.first_user_id."
                 )
             if 0 <= self._slot_of(id) < self._count and f"{ACCOUNTS}{self._slot_of(id)}" not in self._slots:
                 async with self._assigning:
@@ -69,7 +70,7 @@ class UserRanges:
             return
         if len(self._slots) >= self._count:
             raise RangesExhausted(
-                f"all {self._count} ranges of user ids of this node are given out ({self._path} lists the owners)"
+                f"All {self._count} user id ranges of this node are assigned. {self._path} lists their owners."
             )
         taken = set(self._slots.values())
         await self._write({**self._slots, owner: next(slot for slot in range(self._count) if slot not in taken)})
@@ -87,5 +88,5 @@ def _read(path: Path) -> dict[str, int]:
         return {}
     except msgspec.MsgspecError as error:
         raise HostError(
-            f"{path} is damaged ({error}); restore it from a backup, or remove it together with all containers"
+            f"{path} is corrupt ({error}). Restore it from a backup, or remove it together with all containers."
         ) from None

@@ -38,7 +38,7 @@ async def accept(
         except OSError as error:
             # Out of file descriptors, mostly: others must end first.
             slots.release()
-            log.warning("can't accept a connection", why=str(error))
+            log.warning("cannot accept a connection", why=str(error))
             await trio.sleep(ACCEPT_PAUSE_S)
         except BaseException:
             slots.release()

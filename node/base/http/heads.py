@@ -21,7 +21,7 @@ _FIELD = rf"([-!#$%&'*+.^_`|~0-9A-Za-z]{{1,256}}+):[ \t]*+((?>{_TEXT}*[^\x00-\x2
 _AS_TEXT = re.compile(_LINE), re.compile(_FIELD)
 _AS_BYTES = re.compile(_LINE.encode("ascii")), re.compile(_FIELD.encode("ascii"))
 _CONTROLS = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]|\r(?!\n)|(?<!\r)\n")
-_BAD_LINES = "the head has a control character, or a line that does not end in CR LF"
+_BAD_LINES = "the HTTP header has a control character or a line that does not end in CR LF"
 
 
 class Malformed(Exception):
@@ -32,7 +32,7 @@ class HeadTooLarge(Malformed):
     """A head passes the bytes it may have."""
 
     def __init__(self, bytes_max: int) -> None:
-        super().__init__(f"the head passes {bytes_max:,} bytes")
+        super().__init__(f"the HTTP header is larger than {bytes_max:,} bytes")
 
 
 async def next_head(buffer: bytearray, more: Callable[[], Awaitable[bool]], bytes_max: int) -> bytes | None:
@@ -81,8 +81,8 @@ def _fault(head: bytes) -> str:
     if _CONTROLS.search(head):
         return _BAD_LINES
     if b"\r\n " in head or b"\r\n\t" in head:
-        return "a line of the head is folded"
-    return "a line of the head is no field: its name is empty or has a character that names don't have"
+        return "the HTTP header has a folded line"
+    return "an HTTP header field name is empty or has an invalid character"
 
 
 def read_length(text: bytes | str) -> int | None:

@@ -61,9 +61,9 @@ class BufferedStream:
                 with trio.fail_after(stall_s):
                     await self.stream.send_all(view[start : start + SEND_PIECE_BYTES])
             except trio.TooSlowError:
-                raise trio.BrokenResourceError("the reader stalls") from None
+                raise trio.BrokenResourceError("the peer stopped reading") from None
             except trio.ClosedResourceError as error:
-                raise trio.BrokenResourceError("closed here") from error
+                raise trio.BrokenResourceError("the connection was closed locally") from error
         self.sent_bytes += len(view)
 
     async def send_last(self, data: bytes, stall_s: float) -> None:

@@ -9,7 +9,7 @@ from itertools import groupby
 from node.base.errors import InvalidValue
 
 HOSTS_MAX = 100_000
-HOSTS_EXPECTED = "expected host names such as n1,n[2-4,7]"
+HOSTS_EXPECTED = "Use a list of host names, such as n1,n[2-4,7]."
 _NUMBERED = re.compile(r"(.*?)(\d+)(\D*)", re.ASCII | re.DOTALL)
 
 
@@ -19,7 +19,7 @@ def expand_hosts(text: str, field: str = "nodelist") -> list[str]:
     for part in _split_outside_brackets(text):
         hosts += _expand(part, text, field)
         if len(hosts) > HOSTS_MAX:
-            raise InvalidValue(field, text, f"expected at most {HOSTS_MAX:,} hosts")
+            raise InvalidValue(field, text, f"The list can have at most {HOSTS_MAX:,} hosts.")
     return hosts
 
 
@@ -92,10 +92,10 @@ def _expand(part: str, text: str, field: str) -> list[str]:
             raise InvalidValue(field, text, HOSTS_EXPECTED)
         numbers += [f"{number:0{len(first)}}" for number in range(int(first), int(last) + 1)]
         if len(numbers) > HOSTS_MAX:
-            raise InvalidValue(field, text, f"expected at most {HOSTS_MAX:,} hosts")
+            raise InvalidValue(field, text, f"The list can have at most {HOSTS_MAX:,} hosts.")
     tails = _expand(after, text, field) if after else [""]
     if len(numbers) * len(tails) > HOSTS_MAX:
-        raise InvalidValue(field, text, f"expected at most {HOSTS_MAX:,} hosts")
+        raise InvalidValue(field, text, f"The list can have at most {HOSTS_MAX:,} hosts.")
     return [before + number + tail for number in numbers for tail in tails]
 
 

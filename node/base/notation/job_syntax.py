@@ -11,7 +11,8 @@ from node.base.notation.signal_names import signal_name
 
 KINDS = ("after", "afterok", "afternotok", "afterany", "aftercorr")
 DEPENDENCY_EXPECTED = (
-    f"expected KIND:ID[:ID...] of the kinds {', '.join(KINDS)}, several parted by ',' (all) or '?' (one)"
+    f"Use KIND:ID[:ID...], where KIND is one of {', '.join(KINDS)}. "
+    "Separate several dependencies with ',' (all must be met) or '?' (any must be met)."
 )
 _WHOM = re.compile(r"(\d{1,19}(?:_\d{1,10})?)(?:\+(.+))?", re.ASCII)
 WARN_DEFAULT = "60s"
@@ -41,7 +42,7 @@ def counts(pairs: tuple[str, ...], field: str, *, typed: bool = False) -> dict[s
         if typed and colon and not count.isdigit():
             name, count = pair, "1"
         if not name or name.endswith(":") or not count.isdigit() or name.count(":") > typed or name in by_name:
-            raise InvalidValue(field, pair, "expected NAME or NAME:COUNT, each once")
+            raise InvalidValue(field, pair, "Use NAME or NAME:COUNT, and give each name only once.")
         by_name[name] = int(count)
     return by_name
 
@@ -51,7 +52,7 @@ def parse_dependencies(text: str, unit: str = "s") -> dict[str, Any]:
     if text in ("", "0"):
         return {"after": []}
     if "," in text and "?" in text:
-        raise InvalidValue("dependency", text, "expected ',' or '?' between dependencies, not both")
+        raise InvalidValue("dependency", text, "Separate dependencies with either ',' or '?', not both.")
     parts = [part.strip() for part in re.split(r"[,?]", text)]
     single = {"singleton": True} if "singleton" in parts and "?" not in text else {}
     dependencies = [
@@ -78,7 +79,9 @@ def _dependency(kind: str, whom: str, text: str, unit: str) -> dict[str, Any]:
 
     job, elements = parse_job(match[1], "dependency")
     if elements and kind not in ("after", "afterany"):
-        raise InvalidValue("dependency", text, f"expected {kind} of a whole job, not of an array's element")
+        raise InvalidValue(
+            "dependency", text, f"An {kind} dependency must refer to a whole job, not to an array element."
+        )
     dependency: dict[str, Any] = {"kind": kind, "job": job}
     if match[2]:
         from node.base.notation.quantities import parse_duration  # few need it, and it is slow to come
@@ -93,7 +96,7 @@ def parse_warning(text: str | None) -> dict[str, Any]:
         return {}
     where, colon, rest = text.rpartition(":")
     if colon and where != "B":
-        raise InvalidValue("signal", text, "expected NAME@TIME or B:NAME@TIME, such as USR1@60")
+        raise InvalidValue("signal", text, "Use NAME@TIME or B:NAME@TIME, such as USR1@60.")
     from node.base.notation.quantities import parse_duration
 
     name, _, time = rest.partition("@")
@@ -109,7 +112,7 @@ def parse_occasions(text: str) -> list[str]:
     words = [word.strip().upper() for word in text.split(",")]
     for word in words:
         if word not in OCCASIONS:
-            raise InvalidValue("mail-type", text, "expected some of BEGIN, END, FAIL, REQUEUE, ALL, or NONE")
+            raise InvalidValue("mail-type", text, "Use NONE, or one or more of BEGIN, END, FAIL, REQUEUE and ALL.")
     return list(dict.fromkeys(each for word in words for each in OCCASIONS[word]))
 
 
@@ -118,5 +121,5 @@ def read_signal(text: str, option: str) -> str:
     if not (name := signal_name(text)):
         from scheduler.model.spec.life import SIGNALS
 
-        raise InvalidValue(option, text, f"expected one of {', '.join(SIGNALS)}")
+        raise InvalidValue(option, text, f"Use one of these signals: {', '.join(SIGNALS)}.")
     return name

@@ -16,9 +16,11 @@ SIZE_BYTES_MAX = 2**62
 DURATION_S_MAX = 10 * 365 * 86_400
 TEXT_LENGTH_MAX = 40
 
-EXPECTED_CPU = "expected cores such as 2, 1.5 or 250m (thousandths of a core)"
-EXPECTED_SIZE = "expected bytes with K, M, G or T (powers of 1024), such as 64M or 1.5G"
-EXPECTED_DURATION = "expected a time such as 500ms, 60s, 5m, 1h30m, 2d or 01:30:00; a bare number is seconds"
+EXPECTED_CPU = "Use a number of cores, such as 2, 1.5 or 250m (thousandths of a core)."
+EXPECTED_SIZE = "Use a size in bytes, optionally with K, M, G or T (powers of 1024), such as 64M or 1.5G."
+EXPECTED_DURATION = (
+    "Use a duration such as 500ms, 60s, 5m, 1h30m, 2d or 01:30:00. A number without a unit means seconds."
+)
 
 _NUMBER = r"(\d+(?:\.\d*)?|\.\d+)"
 _CPU = re.compile(rf"{_NUMBER}(m?)", re.ASCII)
@@ -73,7 +75,7 @@ def parse_duration(text: str, field: str = "time") -> float:
     else:
         raise InvalidValue(field, text, EXPECTED_DURATION)
     if seconds > DURATION_S_MAX:
-        raise InvalidValue(field, text, EXPECTED_DURATION + ", ten years at most")
+        raise InvalidValue(field, text, EXPECTED_DURATION + " The maximum is ten years.")
     return float(seconds)
 
 

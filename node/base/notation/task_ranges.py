@@ -21,9 +21,9 @@ TASKS_MAX = 1_000_000
 """The most tasks that a job may have."""
 PARTS_MAX = 5_000
 TEXT_LENGTH_MAX = 100_000
-RANGES_EXPECTED = "expected numbers and ranges such as 1-5,7 or 0-20:4"
+RANGES_EXPECTED = "Use numbers and ranges, such as 1-5,7 or 0-20:4."
 _PART = re.compile(r"(\d{1,10})(?:-(\d{1,10})(?::(\d{1,10}))?)?", re.ASCII)
-JOB_EXPECTED = "expected a job id such as 1001, 1001.3, 1001.0-24 or 1001_[0-24,30]"
+JOB_EXPECTED = "Use a job id such as 1001, 1001.3, 1001.0-24 or 1001_[0-24,30]."
 _JOB = re.compile(r"([1-9]\d{0,18})(?:[_.](?:\[([\d,:%-]+)\]|([\d,:-]+)))?(?:\+\d+)?", re.ASCII)
 ELEMENTS_FROM = 10**18
 ELEMENT_INDICES = 10**7
@@ -76,7 +76,7 @@ def parse_ranges(text: str, field: str = "array") -> Ranges:
             raise InvalidValue(field, text, RANGES_EXPECTED)
         ranges += [(first, last)] if step == 1 else [(each, each) for each in range(first, last + 1, step)]
         if len(ranges) > PARTS_MAX:
-            raise InvalidValue(field, text, f"expected at most {PARTS_MAX:,} parts")
+            raise InvalidValue(field, text, f"The list can have at most {PARTS_MAX:,} parts.")
     return joined(ranges)
 
 

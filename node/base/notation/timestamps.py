@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import parse_duration
 
-EXPECTED = "expected now+1hour, 16:30, tomorrow, 12/24 or 2027-01-31T16:30"
+EXPECTED = "Use a time such as now+1hour, 16:30, tomorrow, 12/24 or 2027-01-31T16:30."
 _HOURS = {"midnight": 0, "noon": 12, "fika": 15, "teatime": 16}
 _DAYS = {"today": 0, "tomorrow": 1}
 _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
@@ -58,7 +58,7 @@ def parse_since(text: str, now_unix_s: float, field: str = "since") -> float:
     if _PART.fullmatch(text) and ":" in text:
         moment = read_moment(text, field, now_unix_s, past=True)
         return moment if moment <= now_unix_s else moment - 86_400.0
-    raise InvalidValue(field, text, "expected how long ago, or when: 10m, 16:30, 2027-01-31T16:30")
+    raise InvalidValue(field, text, "Use an age or a point in time, such as 10m, 16:30 or 2027-01-31T16:30.")
 
 
 def _read(text: str, now: datetime, past: bool) -> datetime:

@@ -51,7 +51,7 @@ class JobSecrets:
         if content is not None:
             return content
         raise SecretUnreadable(
-            f"the secret {secret.path} can't be opened: the key it was sealed under was removed; submit the job anew"
+            f"Cannot decrypt secret {secret.path}: the key that encrypted it was removed. Submit the job again."
         )
 
     def _is_same(self, owner: str, secret: Secret | Config, known: bytes) -> bool:
@@ -65,14 +65,18 @@ class JobSecrets:
         if known is not None and self._is_same(owner, secret, known):
             return msgspec.structs.replace(secret, content=b"", sealed=known)
         if secret.sealed:
-            raise InvalidValue(field, "sealed", "send its content; nodes seal it themselves")
+            raise InvalidValue(field, "sealed", "Send the plaintext content instead. The node encrypts it.")
         # Empty configuration files are common. An empty secret usually comes from a variable that is not set.
         least = 0 if isinstance(secret, Config) else 1
         if not least <= len(secret.content) <= SECRET_BYTES_MAX:
             expected = f"expected {least} to {SECRET_BYTES_MAX:,} bytes"
             raise InvalidValue(field, f"{len(secret.content)} bytes", expected)
         if not self._box.usable:
-            raise InvalidValue(field, "not sealable", "expected a cluster with a key (cluster.key_file)")
+            raise InvalidValue(
+                field,
+                "(not shown)",
+                "This cluster has no key to encrypt it with. An operator must set cluster.key_file.",
+            )
         sealed = self._box.seal(secret.content, _context(owner, secret.path))
         return msgspec.structs.replace(secret, content=b"", sealed=sealed)
 

@@ -58,15 +58,17 @@ def read_keys(path: Path) -> ClusterKeys:
     try:
         with path.open("rb") as file:
             if os.fstat(file.fileno()).st_mode & 0o077:
-                raise InvalidConfig(WHERE, str(path), f"expected a file only its owner can read: chmod 600 {path}")
+                raise InvalidConfig(
+                    WHERE, str(path), f"Only the file's owner may have access to it. Run `chmod 600 {path}`."
+                )
             content = file.read(FILE_BYTES_MAX)
     except OSError as error:
-        raise InvalidConfig(WHERE, str(path), f"expected a readable file ({error.strerror})") from None
+        raise InvalidConfig(WHERE, str(path), f"The file cannot be read: {error.strerror}.") from None
     try:
         return _parse(decode_text(content).encode())
     except (binascii.Error, ValueError):
         raise InvalidConfig(
-            WHERE, str(path), f"expected 32 random bytes as base64, on each of 1 to {KEYS_MAX} lines"
+            WHERE, str(path), f"The file must have 1 to {KEYS_MAX} lines, each with 32 random bytes in base64."
         ) from None
 
 
@@ -86,7 +88,7 @@ def parse_key(text: str | bytes) -> bytes:
     """Return the key that base64 stands for; ValueError."""
     key = base64.b64decode(text, validate=True)
     if len(key) != KEY_BYTES:
-        raise ValueError(f"{len(key)} bytes are no key")
+        raise ValueError(f"a key has {KEY_BYTES} bytes, not {len(key)}")
     return key
 
 
@@ -99,5 +101,5 @@ def _parse(content: bytes) -> ClusterKeys:
         elif line:
             keys.append(parse_key(line))
     if not 1 <= len(keys) <= KEYS_MAX or len(set(keys)) != len(keys):
-        raise ValueError(f"{len(keys)} keys, or one of them twice")
+        raise ValueError(f"wrong number of keys ({len(keys)}) or a duplicate key")
     return ClusterKeys(version, tuple(keys))

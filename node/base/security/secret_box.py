@@ -31,7 +31,7 @@ class SecretBox:
 
     def seal(self, content: bytes, whose: str) -> bytes:
         """Return the content as only this cluster can read it."""
-        assert self._ring is not None, "asked for by `usable`"
+        assert self._ring is not None, "the caller checks `has_key` first"
         nonce = os.urandom(NONCE_BYTES)
         return nonce + self._cipher(self._ring.keys[0]).encrypt(nonce, content, whose.encode())
 

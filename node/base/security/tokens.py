@@ -95,7 +95,7 @@ class Tokens:
     def create(self, name: str, role: str, now_unix_s: float, lifetime_s: float = LIFETIME_S_DEFAULT) -> str:
         """Return a token. Raises InvalidValue, which names the name, role or lifetime that is wrong."""
         if not 1 <= lifetime_s <= LIFETIME_S_MAX:
-            raise InvalidValue("lifetime", lifetime_s, "expected a second to ten years")
+            raise InvalidValue("lifetime", lifetime_s, "The lifetime must be from one second to ten years.")
         issued, lasts = int(now_unix_s), int(lifetime_s)
         # Two that a user gets in the same second would be one, and revoked together: some end a little sooner.
         expires = issued + lasts - secrets.randbelow(lasts // 1000 + 1)
@@ -106,15 +106,17 @@ class Tokens:
         """Return the claims of a token. Raises MalformedToken, ForgedToken, ExpiredToken."""
         payload, mac = _split(token)
         if not any(hmac.compare_digest(mac, mac_of(key, payload)) for key in self._keys):
-            raise ForgedToken("the token was not signed under this cluster's key; ask an administrator for one")
+            raise ForgedToken("The token was not signed with this cluster's key. Ask an administrator for a new token.")
         try:
             claims = _decode_payload(payload)
         except msgspec.DecodeError:
-            raise MalformedToken("the token is of a version this node does not know") from None
+            raise MalformedToken("This node does not support the token's format version.") from None
         if claims.expires_unix_s <= now_unix_s:
-            raise ExpiredToken("the token has expired; ask an administrator for a new one")
+            raise ExpiredToken("The token has expired. Ask an administrator for a new token.")
         if claims.issued_unix_s > now_unix_s + CLOCK_SKEW_S_MAX:
-            raise ExpiredToken("the token is from the future; this node's clock or its issuer's is wrong")
+            raise ExpiredToken(
+                "The token's issue time is in the future. Check the clocks of this node and of the node that issued it."
+            )
         return Claims(id_of(token), claims.name, claims.role, claims.issued_unix_s, claims.expires_unix_s)
 
 
@@ -127,7 +129,12 @@ def id_of(token: str) -> str:
 def check_user_name(name: str) -> str:
     """Return the name if it is valid for a user: it also names directories and ranges of ids."""
     if not isinstance(name, str) or USER_NAME.fullmatch(name) is None:
-        raise InvalidValue("user", name, "expected 1 to 32 small letters, digits and . _ -, not starting with . or -")
+        raise InvalidValue(
+            "user",
+            name,
+            "Use 1 to 32 lowercase letters, digits, periods, underscores or hyphens. "
+            "Do not start with a period or hyphen.",
+        )
     return name
 
 
@@ -136,7 +143,7 @@ def check_role(role: str) -> Role:
     try:
         return Role(role)
     except ValueError:
-        raise InvalidValue("role", role, f"expected one of {', '.join(Role)}") from None
+        raise InvalidValue("role", role, f"Use one of these roles: {', '.join(Role)}.") from None
 
 
 def mac_of(key: bytes, payload: bytes) -> bytes:
@@ -146,11 +153,14 @@ def mac_of(key: bytes, payload: bytes) -> bytes:
 def _split(token: str) -> tuple[bytes, bytes]:
     parts = token.split(".") if len(token) <= TOKEN_LENGTH_MAX else []
     if len(parts) != 3 or parts[0] != PREFIX:
-        raise MalformedToken(f"expected a token that begins with {PREFIX}. (`fofoca token create` makes them)")
+        raise MalformedToken(
+            f"The token is malformed: it must have three parts and start with {PREFIX!r}. "
+            "Create a token with `fofoca token create`."
+        )
     try:
         return _bytes(parts[1]), _bytes(parts[2])
     except (binascii.Error, UnicodeEncodeError):
-        raise MalformedToken("the token is damaged; copy it again, whole") from None
+        raise MalformedToken("The token is corrupt. Copy the whole token again.") from None
 
 
 def _text(data: bytes) -> str:

@@ -33,7 +33,7 @@ def keys() -> None:
     """
 
 
-@keys.command("create", short_help="Make a new key file.")
+@keys.command("create", short_help="Create a key file.")
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
 def keys_create(path: Path) -> None:
     """Make a new key file, readable by its owner alone. Copy it to every node, and to nobody else."""
@@ -43,14 +43,14 @@ def keys_create(path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         create_key(path)
     except FileExistsError:
-        raise CommandError(f"{path} exists; a key is never overwritten") from None
+        raise CommandError(f"{path} already exists. A key file is never overwritten, so choose another path.") from None
     except OSError as error:
-        raise CommandError(f"{path} cannot be made: {error.strerror}") from None
+        raise CommandError(f"Cannot create {path}: {error.strerror}.") from None
 
 
 @keys.command("add", short_help="Add a key on every node.")
 @click.argument("path", metavar="[FILE]", required=False, type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--new", is_flag=True, help="Let the node draw a new key, so that none travels to it.")
+@click.option("--new", is_flag=True, help="Generate the key on the node, so that the client does not send it.")
 @connect.asks_node
 def keys_add(path: Path | None, new: bool) -> None:
     """Have every live node open what is sealed under one more key: a new one, or a key file's first; print its id."""
@@ -59,14 +59,14 @@ def keys_add(path: Path | None, new: bool) -> None:
     from node.base.security.keys import read_keys
 
     if new == (path is not None):
-        raise CommandError("give one of FILE and --new")
+        raise CommandError("Specify either FILE or --new.")
     key = "new" if path is None else base64.b64encode(read_keys(path).primary).decode()
     answer = _order({"add": key})
     print(answer["id"])
     _check_all_have(answer)
 
 
-@keys.command("use", short_help="Seal and sign under another key.")
+@keys.command("use", short_help="Make a key the primary key.")
 @click.argument("key_id", type=KEY, metavar="ID")
 @connect.asks_node
 def keys_use(key_id: str) -> None:
@@ -85,7 +85,7 @@ def keys_remove(key_id: str) -> None:
     _check_all_have(_order({"remove": key_id}))
 
 
-@keys.command("list", short_help="Show the keys' ids, by node.")
+@keys.command("list", short_help="List the key IDs on each node.")
 @output.told(lambda answer: KEY_TABLE(answer["nodes"]))
 @connect.asks_node
 def keys_list() -> Any:
@@ -104,7 +104,7 @@ def _check_all_have(answer: dict[str, Any]) -> None:
             print(f"fofoca: {node['name']} was {node['why']}", file=sys.stderr)
     if answer["lacking"]:
         names = ", ".join(answer["lacking"])
-        raise CommandError(f"done, but not on {names}; give the order again", TASK_FAILED)
+        raise CommandError(f"The change was not applied on {names}. Run the command again.", TASK_FAILED)
 
 
 @click.group()
@@ -112,7 +112,7 @@ def token() -> None:
     """Tokens tell a node who calls; they are signed under the cluster's key."""
 
 
-@token.command("list", short_help="Show the tokens that are in use.")
+@token.command("list", short_help="List the tokens in use.")
 @output.told(
     output.table(
         ID="id",
@@ -132,7 +132,7 @@ def _day(unix_s: float) -> str:
     return time.strftime("%Y-%m-%d", time.gmtime(unix_s))
 
 
-@token.command("revoke", short_help="End tokens before they expire.")
+@token.command("revoke", short_help="Revoke tokens before they expire.")
 @click.argument("ids", type=TOKEN, metavar="ID...", nargs=-1, required=True)
 @connect.asks_node
 def token_revoke(ids: tuple[str, ...]) -> None:
@@ -145,7 +145,7 @@ def token_revoke(ids: tuple[str, ...]) -> None:
     for each in ids:
         answer = _revoke(each, connect.agents())
         if missing := answer.missing:
-            print(f"fofoca: {missing} did not answer, and will hear of it later", file=sys.stderr)
+            print(f"fofoca: No response from {missing}. The revocation will be delivered later.", file=sys.stderr)
         revoked = answer.json()
         if lines := describe_workloads(revoked.get("workloads", {})):
             name = revoked["name"]
@@ -153,7 +153,7 @@ def token_revoke(ids: tuple[str, ...]) -> None:
             heading = f"fofoca: the token is revoked, but these workloads of {name} keep running:"
             print(heading, *lines, advice, sep="\n", file=sys.stderr)
         if not revoked.get("name"):
-            print("fofoca: no node has seen this token; if there is one, it opens nothing now", file=sys.stderr)
+            print("fofoca: No node has seen this token. If it exists, it is now revoked.", file=sys.stderr)
 
 
 def _revoke(text: str, agents: Agents) -> Answer:
@@ -171,14 +171,14 @@ def _revoke(text: str, agents: Agents) -> Answer:
         return agents.delete(path)  # one that opens nothing here, or only the door
 
 
-@token.command("create", short_help="Print a new token.")
+@token.command("create", short_help="Create a token and print it.")
 @click.argument("name", required=False)
-@click.option("--user", metavar="NAME", help="The same as NAME.")
-@click.option("--role", type=click.Choice(ROLES), default="user", show_default=True, help="The user's role.")
-@click.option("--lifetime", metavar="TIME", default="365d", show_default=True, help="How long it is good for.")
+@click.option("--user", metavar="NAME", help="Alternative to the NAME argument.")
+@click.option("--role", type=click.Choice(ROLES), default="user", show_default=True, help="Role of the user.")
+@click.option("--lifetime", metavar="TIME", default="365d", show_default=True, help="How long the token is valid.")
 @click.option(
     "--key", "path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path),
-    help=f"The cluster's key file. [default: the lab's, or {USUAL_KEY_FILE}]",
+    help=f"Cluster key file. [default: the lab's key, or {USUAL_KEY_FILE}]",
 )  # fmt: skip
 def token_create(name: str | None, user: str | None, role: str, lifetime: str, path: Path | None) -> None:
     """Print a new token for the user NAME: set FOFOCA_TOKEN to it.
@@ -189,11 +189,13 @@ def token_create(name: str | None, user: str | None, role: str, lifetime: str, p
     from node.base.security.tokens import Tokens, id_of
 
     if (name is None) == (user is None):
-        raise click.UsageError("say once whom the token is for, as NAME or --user NAME", click.get_current_context())
+        raise click.UsageError(
+            "Specify the user exactly once, either as NAME or with --user NAME.", click.get_current_context()
+        )
     key = read_keys(path or _key_file()).primary
     made = Tokens(key).create(name or user or "", role, time.time(), parse_duration(lifetime, "lifetime"))
     print(made, flush=True)
-    print(f"fofoca: `fofoca token revoke {id_of(made)}` ends it", file=sys.stderr)
+    print(f"fofoca: To revoke this token, run `fofoca token revoke {id_of(made)}`.", file=sys.stderr)
 
 
 def _key_file() -> Path:

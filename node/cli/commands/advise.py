@@ -18,7 +18,7 @@ WORTH = 0.1
 
 
 @click.command()
-@click.option("--apply", is_flag=True, help="Have services ask for that from now on; batch jobs are left alone.")
+@click.option("--apply", is_flag=True, help="Apply the recommendations to services. Batch jobs are not changed.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
 def advise(apply: bool, as_json: bool) -> None:
@@ -30,7 +30,7 @@ def advise(apply: bool, as_json: bool) -> None:
     agents = connect.agents()
     answer = agents.get("/v1/advice")
     if missing := answer.missing:
-        print(f"fofoca: no answer from {missing}; what runs there is not counted", file=sys.stderr)
+        print(f"fofoca: No response from {missing}. Tasks running there are not included.", file=sys.stderr)
     rows: list[dict[str, Any]] = answer.json()
     advised = sorted(filter(_is_worth_it, rows), key=lambda row: -_freed(row)["cpu_milli"])
     if as_json:
@@ -49,12 +49,12 @@ def _print(rows: list[dict[str, Any]], advised: list[dict[str, Any]]) -> None:
         sums = [
             [sum(max(0, sign * each) for each in column) for column in zip(*freed, strict=True)] for sign in (1, -1)
         ]
-        told = zip(sums, ("would come free", "more would be asked for"), strict=True)
-        print("in all", "; ".join(f"{_amounts(*both)} {meaning}" for both, meaning in told if any(both)))
+        told = zip(sums, ("would be freed", "more would be requested"), strict=True)
+        print("Total:", "; ".join(f"{_amounts(*both)} {meaning}" for both, meaning in told if any(both)))
     else:
         young = sum(row["ask_cpu_milli"] is None for row in rows)
-        why = f"; {young} of {len(rows)} jobs run for less than an hour" if young else ""
-        print("nothing to advise" + (why if rows else ": no job has run for more than some minutes"))
+        why = f": {young} of {len(rows)} jobs have run for less than an hour" if young else ""
+        print("No recommendations" + (why if rows else ": no job has run for more than a few minutes"))
 
 
 def _is_worth_it(row: dict[str, Any]) -> bool:
@@ -73,7 +73,7 @@ def _line(row: dict[str, Any]) -> str:
     needs = _amounts(row["needs_cpu_milli"], row["needs_memory_bytes"])
     better = _amounts(row["ask_cpu_milli"], row["ask_memory_bytes"])
     many = f" ({row['tasks']} tasks)" if row["tasks"] > 1 else ""
-    return f"{row['job']} {row['name']}{many}: asks {asks}, needs {needs}; ask for {better}"
+    return f"{row['job']} {row['name']}{many}: requests {asks}, needs {needs}; recommended: {better}"
 
 
 def _amounts(cpu_milli: int, memory_bytes: int) -> str:
@@ -102,4 +102,4 @@ def _apply(agents: Agents, rows: list[dict[str, Any]], out: TextIO) -> None:
         except ApiProblem as problem:
             print(f"fofoca: {name}: {printable(str(problem))}", file=sys.stderr)
         else:
-            print(f"{name}: changed", file=out)
+            print(f"{name}: updated", file=out)

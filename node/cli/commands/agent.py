@@ -13,12 +13,12 @@ from node.cli.run_agent import run_agent
 @click.command()
 @click.option(
     "--config", "path", metavar="FILE", default=USUAL, show_default=True,
-    type=click.Path(dir_okay=False, path_type=Path), help="Its configuration; docs/config.md documents every field.",
+    type=click.Path(dir_okay=False, path_type=Path), help="Configuration file. See docs/config.md for all fields.",
 )  # fmt: skip
-@click.option("--check", is_flag=True, help="Only check the configuration.")
+@click.option("--check", is_flag=True, help="Validate the configuration and exit.")
 @click.option(
     "--first-start", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path), hidden=True,
-    help="A file that is there while this node has never started; removed then.",
+    help="Marker file that exists until this node's first start, which removes it.",
 )  # fmt: skip
 def agent(path: Path, check: bool, first_start: Path | None) -> None:
     """Run this host's agent until SIGTERM; containers go on without it."""
@@ -33,4 +33,4 @@ def agent(path: Path, check: bool, first_start: Path | None) -> None:
         from node.api.framework.tls import server_context
 
         server_context(settings.api.tls_cert, settings.api.tls_key or "")
-    print(f"{path} is sound: node {settings.node_name} of cluster {settings.cluster.name}")
+    print(f"{path} is valid: node {settings.node_name} of cluster {settings.cluster.name}")

@@ -21,7 +21,7 @@ def app() -> None:
     """Applications: what sites may run, from the catalogue of the node that is asked (door.catalogue)."""
 
 
-@app.command("list", short_help="List the applications.")
+@app.command("list", short_help="List applications.")
 @output.told(APPLICATIONS)
 @connect.asks_node
 def list_apps() -> Any:
@@ -29,7 +29,7 @@ def list_apps() -> Any:
     return connect.agents().get("/v1/applications").json()
 
 
-@app.command("show", short_help="Show one application.")
+@app.command("show", short_help="Show an application.")
 @click.argument("name")
 @output.told(lambda application: _print_application(application))
 @connect.asks_node
@@ -38,7 +38,10 @@ def show_app(name: str) -> Any:
     applications = connect.agents().get("/v1/applications").json()
     one = next((each for each in applications if each["name"] == name), None)
     if one is None:
-        raise CommandError(f"no application {name!r}; there are {', '.join(each['name'] for each in applications)}")
+        raise CommandError(
+            f"Application {name!r} not found. Available applications: "
+            f"{', '.join(each['name'] for each in applications)}."
+        )
     return one
 
 
@@ -48,7 +51,7 @@ def _print_application(application: dict[str, Any]) -> None:
             print(f"{field + ':':<17}{printable(text)}")
 
 
-@app.command("check", short_help="Check a catalogue's file.")
+@app.command("check", short_help="Validate a catalogue file.")
 @click.argument("file", type=click.Path(dir_okay=False))
 def check(file: str) -> None:
     """Check a catalogue before a node is given it; asks no node."""
@@ -58,7 +61,7 @@ def check(file: str) -> None:
     catalogue = read_catalogue(file)
     if faults := find_faults(catalogue):
         raise CommandError("; ".join(map(str, faults)))
-    print(f"{file} is good: {', '.join(catalogue.names())}")
+    print(f"{file} is valid: {', '.join(catalogue.names())}")
 
 
 def _text(field: str, value: Any) -> str:

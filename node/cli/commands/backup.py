@@ -27,7 +27,7 @@ SHOWN = ("jobs", "tasks", "settings", "sites")
 """The tables whose rows mean something to operators."""
 
 
-@click.command(short_help="Copy an agent's ledger while it runs.")
+@click.command(short_help="Back up the ledger of a running agent.")
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
@@ -40,7 +40,7 @@ def backup(path: Path, as_json: bool) -> None:
     chunks = connect.agents().get_stream("/v1/node/backup", BACKUP_TIMEOUT_S)
     new = path.with_name(f".{path.name}.new")
     try:
-        output.write_whole(new, counted(chunks, "the ledger: "), 0o600)
+        output.write_whole(new, counted(chunks, "Downloading the ledger: "), 0o600)
         made = read_backup(new)  # before an older backup goes for it
         new.replace(path)
     finally:
@@ -50,10 +50,10 @@ def backup(path: Path, as_json: bool) -> None:
         rows = {table: len(made.rows.get(table, {})) for table in SHOWN}
         output.print_json({"file": str(path), "node": of, "size_bytes": size_bytes, **rows})
     else:
-        print(f"{path}: {_kept(made.rows)} of {of}, {output.size(size_bytes)}")
+        print(f"{path}: {_kept(made.rows)} from {of}, {output.size(size_bytes)}")
 
 
-@click.command(short_help="Put a backup in the ledger's place.")
+@click.command(short_help="Restore the ledger from a backup.")
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
 @config_option
 def restore(path: Path, config: Path | None) -> None:
@@ -67,20 +67,22 @@ def restore(path: Path, config: Path | None) -> None:
 
     settings = own_config(config)
     if settings.ledger.kind == "etcd":
-        raise CommandError(f"the record of {settings.node_name} is in etcd; `etcdctl snapshot restore` brings one back")
+        raise CommandError(
+            f"Cannot restore the ledger of {settings.node_name}: it is stored in etcd. Use `etcdctl snapshot restore`."
+        )
     if _place(settings).etcd is not None:
         raise CommandError(
-            f"several hosts keep the record of {settings.node_name}: while they do, a backup would not be read; "
-            "`fofoca cluster protect --off` has each host keep its own"
+            f"Cannot restore the ledger of {settings.node_name}: it is replicated across several hosts, so the backup "
+            "would be ignored. Run `fofoca cluster protect --off` first to store each ledger on its own host."
         )
     back, former = replacement.restore(DataDirectory(settings.data_dir).ledger, path, settings.node_name)
     when = format_time(back.origin.unix_s) if back.origin else "the backup"
-    print(f"{settings.node_name} has its ledger of {when}: {_kept(back.rows)}. Start its agent now.")
+    print(f"Restored the ledger of {settings.node_name} from {when}: {_kept(back.rows)}. Start the agent now.")
     _tell_of(former)
 
 
-@click.command(short_help="Keep what can be read of a damaged ledger.")
-@click.option("--accept-loss", is_flag=True, help="Go on with what can be kept.")
+@click.command(short_help="Recover the readable data of a damaged ledger.")
+@click.option("--accept-loss", is_flag=True, help="Repair the ledger and discard unreadable data.")
 @config_option
 def repair(accept_loss: bool, config: Path | None) -> None:
     """Say what is wrong with this host's ledger, and what can be kept of it, while its agent is stopped.
@@ -99,12 +101,12 @@ def repair(accept_loss: bool, config: Path | None) -> None:
         _tell_of_loss(report)
     in_etcd = _place(settings).etcd is not None and _is_damaged_in_etcd(settings, directory.ledger, accept_loss)
     if not report.why and not in_etcd:
-        print(f"the ledger of {settings.node_name} is whole")
+        print(f"The ledger of {settings.node_name} is intact.")
         return
     if not accept_loss:
-        print("nothing was changed; --accept-loss goes on with what can be kept")
+        print("Nothing was changed. Add --accept-loss to continue with the recoverable data.")
         raise click.exceptions.Exit(TASK_FAILED)
-    print(f"{settings.node_name} goes on with that. Start its agent now.")
+    print(f"Repaired the ledger of {settings.node_name}. Start the agent now.")
     _tell_of(report.former)
 
 
@@ -126,19 +128,19 @@ def _is_damaged_in_etcd(settings: AgentConfig, path: Path, accept_loss: bool) ->
     owner = RecordOwner(cluster=settings.cluster.name, home=name, node=name)
     bad = trio.run(partial(repair_record, settings.ledger, path, owner, _place(settings), accept_loss=accept_loss))
     for row in bad[:LOST_SHOWN_MAX]:
-        print(f"can't be read in etcd: {row.table}/{row.key} ({row.why})")
+        print(f"Unreadable in etcd: {row.table}/{row.key} ({row.why})")
     return bool(bad)
 
 
 def _tell_of_loss(report: Repair) -> None:
-    print(f"can be kept: {_kept(report.rows)}")
+    print(f"Recoverable: {_kept(report.rows)}")
     if report.lost:
-        print(f"can't be read: {first_of(report.lost, LOST_SHOWN_MAX)}")
+        print(f"Unreadable: {first_of(report.lost, LOST_SHOWN_MAX)}")
 
 
 def _tell_of(former: Path | None) -> None:
     if former is not None:
-        print(f"The former ledger is {former}; remove it when nobody needs it.")
+        print(f"The previous ledger was saved as {former}. Remove it when you no longer need it.")
 
 
 def _kept(rows: Mapping[str, Mapping[str, bytes]]) -> str:

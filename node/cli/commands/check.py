@@ -30,9 +30,9 @@ for command in (backup, restore, repair):
     node.add_command(command)
 
 
-@node.command("check", short_help="Say what this host lacks to run containers.")
+@node.command("check", short_help="Check that this host can run containers.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@click.option("--all", "everything", is_flag=True, help="Print what is fine, too.")
+@click.option("--all", "everything", is_flag=True, help="Also print the checks that passed.")
 @config_option
 def check(as_json: bool, everything: bool, config: Path | None) -> None:
     """Say what this host lacks to run containers well, what that means, and the command that fixes it. Looks, also at
@@ -58,9 +58,11 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
         raise click.exceptions.Exit(TASK_FAILED)
 
 
-@node.command("shutdown", short_help="End this host's containers before it goes down.")
+@node.command("shutdown", short_help="Stop this host's containers before a shutdown.")
 @config_option
-@click.option("--for-good", is_flag=True, help="Remove all that the node has outside of its data directory, too.")
+@click.option(
+    "--for-good", is_flag=True, help="Also remove everything that the node created outside its data directory."
+)
 def shutdown(config: Path | None, for_good: bool) -> None:
     """End all containers here, each with its own grace, because the host is about to go down; stop the agent first.
 
@@ -75,11 +77,16 @@ def shutdown(config: Path | None, for_good: bool) -> None:
 
     settings = own_config(config)
     if for_good and in_use(settings.data_dir):
-        raise CommandError("this node's agent runs; stop it first, and keep it from starting again")
+        raise CommandError(
+            "Cannot use --for-good while this node's agent is running. Stop and disable the agent first."
+        )
     containers = runtime.running(DataDirectory(settings.data_dir).containers)
     if hidden := runtime.out_of_sight(containers):
-        raise CommandError(f"{', '.join(hidden)}: not to be seen from here; run this as root where the agent runs")
-    click.echo(f"ending {len(containers)} container{'' if len(containers) == 1 else 's'}")
+        raise CommandError(
+            f"Cannot access these containers from here: {', '.join(hidden)}. "
+            "Run this command as root where the agent runs."
+        )
+    click.echo(f"Stopping {len(containers)} container{'' if len(containers) == 1 else 's'}")
     trio.run(runtime.end, containers)
     if for_good:
         from node.agent import removal

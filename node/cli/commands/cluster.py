@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from node.peers.joining.invitation import Invitation, Newcomer, Welcome
 
 
-@click.group(short_help="Make a cluster, have hosts join it, and see what it can lose.", invoke_without_command=True)
+@click.group(short_help="Create a cluster, add hosts, show fault tolerance.", invoke_without_command=True)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
 @click.pass_context
@@ -49,23 +49,25 @@ cluster.add_command(protection.recover)
 def _host_options(function: Any) -> Any:
     for option in (
         click.option("--json", "as_json", is_flag=True, help="Print JSON."),
-        click.option("--force", is_flag=True, help="Go on though `fofoca node check` finds errors."),
+        click.option("--force", is_flag=True, help="Continue even if `fofoca node check` finds errors."),
         click.option("--config", "path", metavar="FILE", default=USUAL, show_default=True,
-                     type=click.Path(dir_okay=False, path_type=Path), help="The agent's configuration, to be written."),
-        click.option("--network", metavar="CIDR", help="This host's network for containers, such as 10.77.1.0/24."),
-        click.option("--address", metavar="IP", help="This host's address for the others."),
-        click.option("--name", metavar="NAME", help="This node's name; the host's, if left out."),
+                     type=click.Path(dir_okay=False, path_type=Path), help="Agent configuration file to write."),
+        click.option("--network", metavar="CIDR", help="Container network of this host, such as 10.77.1.0/24."),
+        click.option("--address", metavar="IP", help="Address at which other nodes reach this host."),
+        click.option("--name", metavar="NAME", help="Node name. [default: the hostname]"),
     ):  # fmt: skip
         function = option(function)
     return function
 
 
-@cluster.command("create", short_help="Make a cluster with this host as its first node.")
+@cluster.command("create", short_help="Create a cluster with this host as its first node.")
 @click.argument("cluster_name", metavar="[CLUSTER]", default="main")
 @_host_options
-@click.option("--alone", is_flag=True, help="Each host keeps its own jobs alone, also when there are three.")
-@click.option("--nat", is_flag=True, help="Containers reach other nodes by their node's address, not by their own.")
-@click.option("--hosts", default=1, show_default=True, type=click.IntRange(1, 1_000), help="How many hosts may join.")
+@click.option("--alone", is_flag=True, help="Do not replicate job records, even with three or more hosts.")
+@click.option("--nat", is_flag=True, help="Use the node's address (NAT) for traffic from containers to other nodes.")
+@click.option(
+    "--hosts", default=1, show_default=True, type=click.IntRange(1, 1_000), help="Number of hosts that can join."
+)
 def create(
     cluster_name: str, name: str | None, address: str | None, network: str | None, path: Path, force: bool,
     as_json: bool, alone: bool, nat: bool, hosts: int,
@@ -89,7 +91,7 @@ def create(
         pool = free_pool(usual, host_setup.networks())
     ports = (former.gossip.port, former.api.port)
     host_setup.write(path, former, name, address, Welcome(cluster_name, key, (), *ports, pool, not nat))
-    click.echo(f"cluster {cluster_name}: this host is its first node, at {address}", err=as_json)
+    click.echo(f"Created cluster {cluster_name} with this host as its first node, at {address}.", err=as_json)
     invitation = None
     if runs := _start(path, former, as_json, joins=False):
         _make_image(as_json)
@@ -102,10 +104,10 @@ def create(
     elif invitation is not None:
         _print_invitation(invitation)
     else:
-        click.echo("Then, to have others join: fofoca cluster invite")
+        click.echo("Then run `fofoca cluster invite` to add more hosts.")
 
 
-@cluster.command("remove", short_help="Forget hosts that are gone for good.")
+@cluster.command("remove", short_help="Remove hosts that are permanently gone.")
 @click.argument("names", nargs=-1, required=True, type=NODE, metavar="NODE...")
 @connect.asks_node
 def remove(names: tuple[str, ...]) -> None:
@@ -115,14 +117,22 @@ def remove(names: tuple[str, ...]) -> None:
 
     def forget(name: str) -> None:
         agents.delete(f"/v1/nodes/{name}")
-        print(f"{name} has left, and is forgotten within ten minutes")
+        print(f"{name} has left the cluster and will be removed within ten minutes.")
 
     for_each(names, forget)
 
 
-@cluster.command("invite", short_help="Let more hosts join.")
-@click.option("--hosts", default=1, show_default=True, type=click.IntRange(1, 1_000), help="How many may join by it.")
-@click.option("--valid", metavar="TIME", default="1h", show_default=True, help="For how long; 7 days at most.")
+@cluster.command("invite", short_help="Create a token that lets hosts join.")
+@click.option(
+    "--hosts",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1, 1_000),
+    help="Number of hosts that can join with the token.",
+)
+@click.option(
+    "--valid", metavar="TIME", default="1h", show_default=True, help="How long the token is valid, up to 7 days."
+)
 @output.told(lambda invitation: _print_invitation(invitation))
 @connect.asks_node
 def invite(hosts: int, valid: str) -> Any:
@@ -131,9 +141,9 @@ def invite(hosts: int, valid: str) -> Any:
     return _invite(hosts, parse_duration(valid, "valid"))
 
 
-@cluster.command("join", short_help="Have this host join a cluster.")
+@cluster.command("join", short_help="Join this host to a cluster.")
 @click.argument("node_address", metavar="ADDRESS")
-@click.option("--token", required=True, metavar="TOKEN", help="The token of `fofoca cluster invite`.")
+@click.option("--token", required=True, metavar="TOKEN", help="Token printed by `fofoca cluster invite`.")
 @_host_options
 def join(
     node_address: str, token: str, name: str | None, address: str | None, network: str | None, path: Path,
@@ -159,7 +169,7 @@ def join(
         welcome = msgspec.structs.replace(welcome, address_pool=network)
     host_setup.write(path, former, name, address, welcome)
     pool = welcome.address_pool
-    click.echo(f"{named} belongs to cluster {welcome.cluster}; its containers' network is {pool}", err=as_json)
+    click.echo(f"{named} joined cluster {welcome.cluster}. Its container network is {pool}.", err=as_json)
     runs = _start(path, former, as_json, joins=True)
     if runs and (said := protection.protect_if_undecided(connect.agents())):
         click.echo(said, err=as_json)
@@ -178,7 +188,9 @@ def _check_host(former: AgentConfig, force: bool) -> None:
     for each in errors:
         click.echo(f"{each.name}: {each.found}; {each.meaning}\n   {each.fix}", err=True)
     if errors and not force:
-        raise CommandError("this host can't run containers yet; mend that, or go on with --force", TASK_FAILED)
+        raise CommandError(
+            "This host cannot run containers yet. Fix the errors above, or add --force to continue anyway.", TASK_FAILED
+        )
 
 
 def _start(path: Path, former: AgentConfig, as_json: bool, *, joins: bool) -> bool:
@@ -195,9 +207,9 @@ def _start(path: Path, former: AgentConfig, as_json: bool, *, joins: bool) -> bo
         removal.leave(former, forget=joins)
         host_setup.start_service()
         _wait_until_it_serves(2 if joins else 1)
-        click.echo("its agent runs: fofoca nodes", err=as_json)
+        click.echo("The agent is running. To list the nodes, run: fofoca nodes", err=as_json)
         return True
-    click.echo(f"Start its agent: fofoca agent --config {path}", err=as_json)
+    click.echo(f"Start the agent: fofoca agent --config {path}", err=as_json)
     return False
 
 
@@ -210,7 +222,9 @@ def _wait_until_it_serves(nodes_min: int) -> None:
             looks = looks + 1 if alive >= nodes_min else 0
         time.sleep(LOOK_INTERVAL_S)
     if looks < LOOKS:
-        raise CommandError("its agent runs, and hears no other node; see `journalctl -u fofoca`", TASK_FAILED)
+        raise CommandError(
+            "The agent was started but cannot reach any other node. Check `journalctl -u fofoca`.", TASK_FAILED
+        )
 
 
 def _make_image(as_json: bool) -> None:
@@ -220,7 +234,7 @@ def _make_image(as_json: bool) -> None:
 
     with suppress(HostError):
         import_busybox(connect.agents())
-        click.echo("try it: fofoca run --image busybox -- echo hello", err=as_json)
+        click.echo("Try it: fofoca run --image busybox -- echo hello", err=as_json)
 
 
 def _invite(hosts: int, valid_s: float) -> Any:
@@ -229,7 +243,7 @@ def _invite(hosts: int, valid_s: float) -> Any:
 
 def _print_invitation(answer: Any) -> None:
     hosts = "one more host" if answer["hosts"] == 1 else f"{answer['hosts']} more hosts"
-    click.echo(f"To have {hosts} join, type there within {output.duration(answer['until'] - time.time() + 1)}:\n")
+    click.echo(f"To add {hosts}, run this command there within {output.duration(answer['until'] - time.time() + 1)}:\n")
     click.echo(f"    fofoca cluster join {answer['address']} --token {answer['token']}")
 
 
@@ -241,6 +255,6 @@ def _ask(place: AgentAddress, invitation: Invitation, newcomer: Newcomer) -> Wel
     try:
         answer = agents.post_bytes(PATH, invitation.seal(newcomer))
     except AgentUnreachable as error:
-        hint = "take the address and port that `fofoca cluster invite` printed, those of the node's API"
-        raise CommandError(f"{error}; {hint}", AWAY if error.is_silent else BAD_INPUT) from None
+        hint = "Use the API address and port that `fofoca cluster invite` printed."
+        raise CommandError(f"{str(error).rstrip('.')}. {hint}", AWAY if error.is_silent else BAD_INPUT) from None
     return invitation.open(answer.body, Welcome)

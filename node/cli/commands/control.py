@@ -49,7 +49,7 @@ def release(ids: tuple[JobTasks, ...]) -> None:
         if job is not None and job["waits_for"] and not _is_held(job):
             now = agents.get(f"{each.path}/explain").json()
             if now["pending_tasks"]:
-                print(f"fofoca: job {each.id} is not held; {printable(now['summary'])}", file=sys.stderr)
+                print(f"fofoca: Job {each.id} is not held: {printable(now['summary'])}", file=sys.stderr)
 
     for_each(ids, let_go)
 
@@ -107,8 +107,12 @@ def uncordon(names: tuple[str, ...]) -> None:
 
 @click.command()
 @NODES
-@click.option("--deadline", metavar="TIME", help="Requeue batch tasks that still run after this: 30m. [default: never]")
-@click.option("--wait", is_flag=True, help="Wait until nothing runs there.")
+@click.option(
+    "--deadline",
+    metavar="TIME",
+    help="Requeue batch tasks that are still running after this time, such as 30m. [default: never]",
+)
+@click.option("--wait", is_flag=True, help="Wait until no tasks are running on the nodes.")
 @connect.asks_node
 def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
     """Empty nodes: they take nothing new, services move elsewhere now, batch tasks end or are requeued at the deadline.
@@ -121,7 +125,7 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
     told: dict[str, str] = {}
     while wait and (left := [node for node in agents.get("/v1/nodes").json() if _still_runs(node, names)]):
         for node in left:
-            why = node.get("trouble") if node["state"] == "alive" else f"its state is {node['state']}"
+            why = node.get("trouble") if node["state"] == "alive" else f"the node's state is {node['state']}"
             if why and told.get(node["name"]) != why:
                 print(f"fofoca: {node['name']}: {printable(why)}", file=sys.stderr)
                 told[node["name"]] = why

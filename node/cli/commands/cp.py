@@ -43,11 +43,13 @@ def cp(source: str, target: str) -> None:
     agents = connect.agents()
     there, here = _task(agents, source), _task(agents, target)
     if (there is None) == (here is None):
-        raise CommandError("one of SOURCE and TARGET should be in a task: ID:/PATH, ID.INDEX:/PATH or SERVICE:/PATH")
+        raise CommandError(
+            "Exactly one of SOURCE and TARGET must be a path in a task: ID:/PATH, ID.INDEX:/PATH or SERVICE:/PATH."
+        )
     job, index, path = cast(tuple[int, int, str], there or here)
     order = {"copy": "get" if there else "put", "path": path, "task": index}
     if here and source != "-" and not os.path.lexists(source):
-        raise CommandError(f"{source} is not there")
+        raise CommandError(f"Cannot copy {source}: no such file or directory.")
     session = ExecSession(agents, job, order)
     try:
         _get(session, target) if there else put(session, source)
@@ -85,7 +87,7 @@ def put(session: ExecSession, source: str, called: str = "") -> None:
         if packing.failed is None:
             raise
     if packing.failed is not None:
-        raise CommandError(f"{source}: {packing.failed}; not all of it is copied", TASK_FAILED)
+        raise CommandError(f"Cannot copy all of {source}: {packing.failed}.", TASK_FAILED)
 
 
 class Packing(threading.Thread):
@@ -188,7 +190,7 @@ class LeadsOut(tarfile.TarError):
 def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, folder: Path) -> None:
     """Extract safely on Python before 3.11.4, which has no filter for that."""
     if not (entry.isreg() or entry.isdir() or entry.islnk()):
-        raise tarfile.TarError(f"{entry.name} is a device or a pipe")
+        raise tarfile.TarError(f"{entry.name} is a device or a pipe, which cannot be copied.")
     _inside(folder, entry.name, entry.name)
     if entry.islnk():
         _inside(folder, entry.linkname, entry.name)
@@ -220,7 +222,7 @@ def _unlink_a_way_out(entry: tarfile.TarInfo, folder: Path) -> None:
 
 def _inside(folder: Path, name: str, entry: str) -> None:
     if os.path.isabs(name) or not Path(os.path.realpath(folder / name)).is_relative_to(os.path.realpath(folder)):
-        raise LeadsOut(f"{entry} leads out of the target")
+        raise LeadsOut(f"{entry} points outside the target directory.")
 
 
 def _finish(session: ExecSession, take: Callable[[bytes], Any]) -> None:
@@ -230,4 +232,4 @@ def _finish(session: ExecSession, take: Callable[[bytes], Any]) -> None:
         said += err
         if code:
             text = said.decode(errors="replace").strip().splitlines()
-            raise CommandError(text[-1] if text else f"the copy ended with {code}", TASK_FAILED)
+            raise CommandError(text[-1] if text else f"The copy failed with exit code {code}.", TASK_FAILED)

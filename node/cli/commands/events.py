@@ -31,11 +31,16 @@ RETRIES_MAX = 30
 
 @click.command()
 @click.argument("about", type=ABOUT, metavar="[JOB|NODE|SERVICE]", required=False)
-@click.option("--follow", "-f", is_flag=True, help="Go on with what happens, until interrupted.")
-@click.option("--since", metavar="WHEN", help="From then on: 1h (ago), 16:30, 2027-01-31T16:30.")
-@click.option("--kind", "-k", metavar="KIND", help="Only these: task.ended, node, with commas between.")
-@click.option("--limit", "-n", type=click.IntRange(1, 10_000), help="The last N. [default: 50, or all with --since]")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, an event a line.")
+@click.option("--follow", "-f", is_flag=True, help="Stream new events until interrupted.")
+@click.option("--since", metavar="WHEN", help="Show events since this time: 1h (ago), 16:30 or 2027-01-31T16:30.")
+@click.option("--kind", "-k", metavar="KIND", help="Show only these comma-separated kinds, such as task.ended,node.")
+@click.option(
+    "--limit",
+    "-n",
+    type=click.IntRange(1, 10_000),
+    help="Show only the last N events. [default: 50, or all with --since]",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, one event per line.")
 @connect.asks_node
 def events(
     about: str | None,
@@ -63,7 +68,7 @@ def events(
             _print(event, as_json=as_json)
             sys.stdout.flush()
     elif about is not None and not past:
-        print(f"fofoca: nothing that is remembered happened to {about}", file=sys.stderr)
+        print(f"fofoca: No events found for {about}.", file=sys.stderr)
 
 
 def _about(agents: Agents, about: str | None) -> dict[str, str | int]:
@@ -90,7 +95,10 @@ def _past(agents: Agents, wanted: Query, limit: int | None) -> tuple[list[dict[s
         if "since" not in wanted or len(page) < PAGE:
             break
     if missing:
-        print(f"fofoca: no events from {missing}: no answer, or they can't be read", file=sys.stderr)
+        print(
+            f"fofoca: Events from {missing} are missing: there was no response, or the events are unreadable.",
+            file=sys.stderr,
+        )
     return list(newest), after
 
 

@@ -26,8 +26,8 @@ PASSED_ON = {signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP",
 @click.command(context_settings={"allow_interspersed_args": False})
 @click.argument("task", type=TASK_OR_SERVICE, metavar="ID[.INDEX]|SERVICE")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--interactive", "-i", is_flag=True, help="Pass standard input on.")
-@click.option("--tty", "-t", is_flag=True, help="Give the command a terminal.")
+@click.option("--interactive", "-i", is_flag=True, help="Forward standard input to the command.")
+@click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
 @connect.asks_node
 def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool) -> None:
     """Run a command inside a running task, with the task's own limits, user and view; its exit code is passed on.
@@ -39,7 +39,7 @@ def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool) -> N
     """
     command = command[1:] if command[0] == "--" else command
     if not command:
-        raise click.UsageError("no command to run; write it after --", click.get_current_context())
+        raise click.UsageError("No command to run. Add the command after --.", click.get_current_context())
     agents = connect.agents()
     job, index = find_task(agents, task)
     size = shutil.get_terminal_size()

@@ -21,10 +21,14 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.option("-o", "--output", metavar="FILE", help="Where to; FILE.swf gets SWF. [default: CSV on stdout]")
-@click.option("--owner", metavar="NAME", help="Only this user's tasks.")
-@click.option("--first", metavar="DAY", help="Ended on this day or later: 2027-01-31 (UTC).")
-@click.option("--last", metavar="DAY", help="Ended on this day or before it.")
+@click.option(
+    "-o", "--output", metavar="FILE", help="Output file. A name that ends in .swf selects SWF. [default: CSV on stdout]"
+)
+@click.option("--owner", metavar="NAME", help="Export only this user's tasks.")
+@click.option(
+    "--first", metavar="DAY", help="Export tasks that finished on or after this day, such as 2027-01-31 (UTC)."
+)
+@click.option("--last", metavar="DAY", help="Export tasks that finished on or before this day.")
 @connect.asks_node
 def history(output: str | None, owner: str | None, first: str | None, last: str | None) -> None:
     """Write a line for each task that has ended and that its home still remembers, with what it asked for, when it
@@ -41,7 +45,9 @@ def history(output: str | None, owner: str | None, first: str | None, last: str 
     tasks = [each for each in _all(agents, names, owner, missing) if days[0] <= each.ended_unix_s < days[1]]
     _write(tasks, output, _processors(nodes))
     if missing:
-        print(f"fofoca: no answer from {', '.join(missing)}; their tasks are not in it", file=sys.stderr)
+        print(
+            f"fofoca: No response from {', '.join(missing)}. Tasks submitted there are not included.", file=sys.stderr
+        )
 
 
 def _day(option: str, text: str | None, default: float) -> float:
@@ -50,7 +56,7 @@ def _day(option: str, text: str | None, default: float) -> float:
     try:
         return datetime.strptime(text, "%Y-%m-%d").replace(tzinfo=UTC).timestamp()
     except ValueError:
-        raise CommandError(f"{option}: {text!r} is not valid; a day such as 2027-01-31") from None
+        raise CommandError(f"{option}: {text!r} is not valid. Use a date such as 2027-01-31.") from None
 
 
 def _processors(nodes: list[dict[str, Any]]) -> int:

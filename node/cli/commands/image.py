@@ -51,7 +51,7 @@ def import_image(name: str, path: Path) -> Any:
     return _noted(connect.agents().put_stream(target, counted(chunks), IMPORT_TIMEOUT_S).json())
 
 
-@image.command("busybox", short_help="Make a small image of this host's own busybox.")
+@image.command("busybox", short_help="Create a small image from this host's busybox.")
 @show.told(lambda image: _print_stored(image))
 @connect.asks_node
 def make_busybox() -> Any:
@@ -87,11 +87,13 @@ def _print_stored(image: dict[str, Any]) -> None:
         print(f"note: {size} is the image's size in bytes", file=sys.stderr)
 
 
-@image.command("build", short_help="Build an image of a Debian or Ubuntu release.")
+@image.command("build", short_help="Build a Debian or Ubuntu image.")
 @click.argument("name", type=IMAGE, metavar="NAME[:TAG]")
-@click.option("--suite", required=True, metavar="NAME", help="The release, such as bookworm.")
-@click.option("--include", multiple=True, metavar="PACKAGE,...", help="Packages to install; may be repeated.")
-@click.option("--variant", metavar="NAME", help="essential, apt, minbase or standard.  [default: minbase]")
+@click.option("--suite", required=True, metavar="NAME", help="Release to install, such as bookworm.")
+@click.option("--include", multiple=True, metavar="PACKAGE,...", help="Packages to install. Can be repeated.")
+@click.option(
+    "--variant", metavar="NAME", help="Base package set: essential, apt, minbase or standard.  [default: minbase]"
+)
 @show.told(_print_stored)
 @connect.asks_node
 def build(name: str, suite: str, include: tuple[str, ...], variant: str | None) -> Any:
@@ -107,10 +109,10 @@ def build(name: str, suite: str, include: tuple[str, ...], variant: str | None) 
         if "progress" in line:
             print(printable(line["progress"]), file=sys.stderr, flush=True)
         elif "problem" in line:
-            raise CommandError(f"{name} was not built: {line['problem'].get('detail')}", TASK_FAILED)
+            raise CommandError(f"Cannot build {name}: {line['problem'].get('detail')}", TASK_FAILED)
         else:
             return _noted(line["image"])
-    raise CommandError(f"{name} was not built: the node ended its answer early", TASK_FAILED)
+    raise CommandError(f"Cannot build {name}: the node closed the connection before the build finished.", TASK_FAILED)
 
 
 def _reference(image: dict[str, Any]) -> str:
@@ -136,7 +138,7 @@ print_images = show.table(
 )
 
 
-@image.command("show", short_help="Show an image: its copies, who uses them, how it is run.")
+@image.command("show", short_help="Show an image's copies, users and configuration.")
 @click.argument("name", type=IMAGE, metavar="NAME[:TAG]|DIGEST")
 @show.told(lambda images: _print_image(images))
 @connect.asks_node
@@ -196,10 +198,17 @@ def remove(names: tuple[str, ...]) -> None:
         agents.delete(f"/v1/images/{quote(name, safe=':')}")
 
 
-@image.command("prune", short_help="Remove images that nobody uses.")
-@click.option("--unused-for", metavar="TIME", default="0s", help="Only images unused for so long: 12h, 7d.")
-@click.option("--keep-last", type=click.IntRange(1), metavar="N", help="Also names: of every NAME all but N tags.")
-@click.option("--dry-run", is_flag=True, help="Only tell what would go.")
+@image.command("prune", short_help="Remove unused images.")
+@click.option(
+    "--unused-for",
+    metavar="TIME",
+    default="0s",
+    help="Remove only images that have been unused for this long, such as 12h or 7d.",
+)
+@click.option(
+    "--keep-last", type=click.IntRange(1), metavar="N", help="Also remove all but the newest N tags of each name."
+)
+@click.option("--dry-run", is_flag=True, help="Show what would be removed, without removing it.")
 @show.told(lambda removed: _print_removed(removed))
 @connect.asks_node
 def prune(unused_for: str, keep_last: int | None, dry_run: bool) -> Any:
@@ -211,7 +220,7 @@ def prune(unused_for: str, keep_last: int | None, dry_run: bool) -> Any:
     query = {"unused_for_s": unused_for_s, "keep_last": keep_last or 0}
     removed = connect.agents().delete("/v1/images", **query, dry_run="yes" if dry_run else "no").json()
     total = show.size(sum(copy["size_bytes"] for copy in removed["copies"]))
-    print(f"{total} {'would be' if dry_run else 'is'} free again", file=sys.stderr)
+    print(f"{total} {'would be' if dry_run else 'was'} freed.", file=sys.stderr)
     return removed
 
 
@@ -222,14 +231,16 @@ def _print_removed(removed: dict[str, Any]) -> None:
         print(f"{copy['digest'][:DIGEST_SHOWN]} on {copy['node']}  {show.size(copy['size_bytes'])}")
 
 
-@image.command("export", short_help="Write an image as a tar.")
+@image.command("export", short_help="Export an image as a tar archive.")
 @click.argument("name", type=IMAGE, metavar="NAME[:TAG]")
-@click.option("--output", "-o", type=click.Path(path_type=Path), metavar="FILE", help="[default: standard output]")
+@click.option(
+    "--output", "-o", type=click.Path(path_type=Path), metavar="FILE", help="Output file. [default: standard output]"
+)
 @connect.asks_node
 def export(name: str, output: Path | None) -> None:
     """Write an image's root file system as a tar."""
     if output is None and sys.stdout.isatty():
-        raise CommandError("an image on a terminal serves nobody; use --output FILE or a pipe")
+        raise CommandError("Cannot write an archive to a terminal. Use --output FILE or a pipe.")
     chunks = connect.agents().get_stream(f"/v1/images/{quote(name, safe=':')}/export", IMPORT_TIMEOUT_S)
     if output is None:
         for chunk in counted(chunks):

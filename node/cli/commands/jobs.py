@@ -26,7 +26,10 @@ UNKNOWN = 404
 TASKS_SHOWN_MAX = 1000
 TASKS_EXPLAINED_MAX = 20
 AMOUNTS = (("cpu", "cpu_milli"), ("memory", "memory_bytes"))
-BY_LIMITS = "by the time limits of what runs (`scheduler.estimate_s`, an hour by default, where it has none)"
+BY_LIMITS = (
+    "based on the time limits of running tasks (tasks without a limit count as `scheduler.estimate_s`, one hour by "
+    "default)"
+)
 
 
 @click.command()
@@ -41,8 +44,8 @@ def job(job: JobTasks, as_json: bool) -> None:
         return
     answer = whole_job(agents, job.path) if job.tasks else agents.get(job.path, count=TASKS_SHOWN_MAX).json()
     state = output.coloured(answer["state"])
-    run = f", a run of the schedule {answer['schedule']}" if answer.get("schedule") else ""
-    print(f"{answer['id']} ({answer['name']}) {state}, of {answer['owner']}, home {answer['home']}{run}")
+    run = f", started by schedule {answer['schedule']}" if answer.get("schedule") else ""
+    print(f"{answer['id']} ({answer['name']}) {state}, owner {answer['owner']}, home {answer['home']}{run}")
     if answer.get("last_failure"):
         print(*failure_lines(answer["last_failure"]), sep="\n  ")
     tasks = answer["tasks"][:TASKS_SHOWN_MAX]
@@ -63,20 +66,20 @@ def _asked(asked: dict[str, Any]) -> str:
     from scheduler.model.resources import format_amount  # with the models of the cluster, which lists need not wait for
     from scheduler.model.spec.user import HOST_IMAGE
 
-    own = f"the script {asked.get('file', '')}".strip() if asked.get("directory") else "the image's own command"
+    own = f"the script {asked.get('file', '')}".strip() if asked.get("directory") else "the image's default command"
     runs = printable(shlex.join(asked.get("command", ())) or own)
     image = asked.get("image", "")
-    where = " on the node's own software" if image == HOST_IMAGE else f" in {printable(image)}" if image else ""
+    where = " on the host file system" if image == HOST_IMAGE else f" in {printable(image)}" if image else ""
     amounts = [format_amount(name, asked.get(field, 0)) for name, field in AMOUNTS]
     more = [f"{count} {name}" for name, count in asked.get("extra", {}).items()]
-    return f"It runs {runs}{where}; a task asks for {', '.join([*amounts, *more])}"
+    return f"It runs {runs}{where}. Each task requests {', '.join([*amounts, *more])}"
 
 
 @click.command()
-@click.option("--owner", metavar="NAME", help="Only this user's jobs.")
-@click.option("--state", metavar="STATE,...", help="Only those in one of these states: pending,running.")
-@click.option("--name", metavar="NAME", help="Only those of this name.")
-@click.option("--last", "-n", type=click.IntRange(1), metavar="N", help="Only the newest N, the newest first.")
+@click.option("--owner", metavar="NAME", help="List only this user's jobs.")
+@click.option("--state", metavar="STATE,...", help="List only jobs in these states, such as pending,running.")
+@click.option("--name", metavar="NAME", help="List only jobs with this name.")
+@click.option("--last", "-n", type=click.IntRange(1), metavar="N", help="List only the newest N jobs, newest first.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
 def jobs(owner: str | None, state: str | None, name: str | None, last: int | None, as_json: bool) -> None:
@@ -103,7 +106,7 @@ def _print_explanation(answer: dict[str, Any]) -> None:
     first, *others = [*failure, printable(answer["summary"])]
     print(f"{answer['id']} {output.coloured(answer['state'])}: {first}", *others, sep="\n  ")
     if answer.get("schedule"):
-        print(f"  a run of the schedule {answer['schedule']}")
+        print(f"  started by schedule {answer['schedule']}")
     for reason in answer.get("reasons") or () if answer.get("pending_tasks", 1) else ():
         if reason_text(reason) not in answer["summary"]:
             print("  " + printable(reason_text(reason)))
@@ -135,7 +138,7 @@ def cancel(ids: tuple[JobTasks, ...]) -> None:
             return True
         ended = not job.tasks and state not in ("cancelled", "pending", "running")
         if ended:
-            print(f"fofoca: job {job.id} had already ended ({state})", file=sys.stderr)
+            print(f"fofoca: Job {job.id} has already finished ({state}).", file=sys.stderr)
         return not ended
 
     for_each(ids, end)
@@ -149,7 +152,7 @@ def _end_orphans(agents: Agents, job: int) -> bool:
             with suppress(ApiProblem):  # it runs those of other jobs, or is of an earlier release
                 agents.delete(f"/v1/nodes/{quote(node['name'], safe='')}/tasks/{job}")
                 print(
-                    f"fofoca: the record of job {job} is lost; ending what {node['name']} runs of it", file=sys.stderr
+                    f"fofoca: The record of job {job} is lost. Stopping its tasks on {node['name']}.", file=sys.stderr
                 )
                 ended = True
     return ended

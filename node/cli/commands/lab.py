@@ -37,7 +37,7 @@ class Ratio(click.FloatRange):
         try:
             return super().convert(value, param, ctx)
         except click.BadParameter:
-            self.fail(f"{value!r}; expected a ratio from {self.min:g} to {self.max:g}, or auto", param, ctx)
+            self.fail(f"{value!r} is not valid. Use a ratio from {self.min:g} to {self.max:g}, or auto.", param, ctx)
 
 
 @click.group()
@@ -48,26 +48,30 @@ def lab() -> None:
     """
 
 
-@lab.command(short_help="Start a lab; later commands find it.")
-@click.option("--nodes", type=click.IntRange(1, NODES_MAX), default=3, show_default=True, help="How many nodes.")
-@click.option("--cpu", metavar="CORES", default="2", show_default=True, help="Each node's capacity.")
-@click.option("--memory", metavar="SIZE", default="2G", show_default=True, help="Each node's capacity.")
+@lab.command(short_help="Start a lab, which other commands then use.")
+@click.option("--nodes", type=click.IntRange(1, NODES_MAX), default=3, show_default=True, help="Number of nodes.")
+@click.option("--cpu", metavar="CORES", default="2", show_default=True, help="CPU capacity of each node.")
+@click.option("--memory", metavar="SIZE", default="2G", show_default=True, help="Memory capacity of each node.")
 @click.option(
     "--runtime",
     type=click.Choice(["auto", "lxc", "process"]),
     default="auto",
     show_default=True,
-    help="The runtime of tasks.",
+    help="Runtime for tasks.",
 )
 @click.option(
     "--overcommit", metavar="RATIO|auto", type=Ratio(1, OVERCOMMIT_MAX), default=1.0, show_default=True,
-    help="Permitted ratio of committed to offered CPU and memory; auto: the nodes learn it.",
+    help="Maximum ratio of committed to allocatable CPU and memory. With auto, the nodes learn the ratio.",
 )  # fmt: skip
 @click.option(
     "--catalogue", metavar="FILE", type=click.Path(dir_okay=False),
-    help="Applications of the request door (docs/door.md).  [default: demo alone]",
+    help="Application catalogue for the gateway (docs/door.md).  [default: only the demo application]",
 )  # fmt: skip
-@click.option("--protected", is_flag=True, help="Jobs survive the loss of any node: needs etcd, and three nodes.")
+@click.option(
+    "--protected",
+    is_flag=True,
+    help="Make the lab highly available, so that jobs survive the loss of any node. Requires etcd and three nodes.",
+)
 def up(
     nodes: int, cpu: str, memory: str, runtime: str, overcommit: float | None, catalogue: str | None, protected: bool
 ) -> None:
@@ -84,17 +88,17 @@ def up(
     with progress_line(SLOW_S) as progress:
         made = control.up(Plan(nodes, runtime, shape, protected=protected), progress)
     count = "1 node is up" if nodes == 1 else f"{nodes} nodes are up"
-    print(f"{count}, {description(made)}; try: fofoca nodes")
+    print(f"{count}, {description(made)}. Try: fofoca nodes")
 
 
-@lab.command(short_help="Remove the lab and all its traces.")
+@lab.command(short_help="Stop the lab and remove all its data.")
 def down() -> None:
     """Remove the lab and all its traces, also those of one that crashed."""
     from node.lab import control
 
     with progress_line() as progress:
         existed = control.down(progress)
-    print("the lab is gone" if existed else "there was no lab")
+    print("Removed the lab." if existed else "There is no lab to remove.")
 
 
 @lab.command(short_help="Show the lab's nodes.")
@@ -114,7 +118,7 @@ def status(as_json: bool) -> None:
     )
 
 
-@lab.command(short_help="Open the web console, logged in.")
+@lab.command(short_help="Log in to the web console.")
 @click.argument("name", metavar="[NODE]", required=False)
 def console(name: str | None) -> None:
     """Print a link to a node's web console that logs you in as the lab's administrator, and open it in a browser.
@@ -129,7 +133,7 @@ def console(name: str | None) -> None:
     looking.require_on(node)
     if not node.outer_api_url:
         raise CommandError(
-            f"{node.name} can't be reached from here: the API's port is taken on this machine", TASK_FAILED
+            f"Cannot reach {node.name} from here: its API port is already in use on this machine.", TASK_FAILED
         )
     link = f"{node.outer_api_url}/console/#login={administrator.new_token(administrator.SHORT_TOKEN_S)}"
     print(link)
@@ -154,7 +158,7 @@ def execute(name: str, command: tuple[str, ...]) -> None:
 
     command = command[1:] if command[0] == "--" else command
     if not command:
-        raise click.UsageError("no command to run; write it after --", click.get_current_context())
+        raise click.UsageError("No command to run. Add the command after --.", click.get_current_context())
     running = looking.running()
     node = looking.node_of(running, name)
     looking.require_on(node)
@@ -162,7 +166,7 @@ def execute(name: str, command: tuple[str, ...]) -> None:
         try:
             host_process.enter_network(node.netns)
         except FileNotFoundError:
-            raise LabFailure(f"{name} is just being switched off or on; try again in a moment") from None
+            raise LabFailure(f"Node {name} is starting or stopping. Try again in a moment.") from None
         host_process.take_name(Path(node.data))
     environment = {**os.environ, "FOFOCA_API": node.api_url, connect.IN_LAB: name}
     users = layout.users_socket(node.name)
@@ -189,7 +193,7 @@ def execute(name: str, command: tuple[str, ...]) -> None:
 
 @lab.command(short_help="Kill a node's agent, or the whole node.")
 @click.argument("name", type=NODE, metavar="NODE")
-@click.option("--host", is_flag=True, help="The whole node: its link, its agent and its containers, at once.")
+@click.option("--host", is_flag=True, help="Kill the whole node at once: its network link, agent and containers.")
 def kill(name: str, host: bool) -> None:
     """Kill a node's agent with SIGKILL: its containers run on. With --host take the whole node away."""
     from node.lab import control
@@ -200,7 +204,7 @@ def kill(name: str, host: bool) -> None:
         control.kill_agent(name)
 
 
-@lab.command(short_help="Bring a killed agent or node back.")
+@lab.command(short_help="Restart a killed agent or node.")
 @click.argument("name", type=NODE, metavar="NODE")
 def start(name: str) -> None:
     """Bring a killed agent or node back, with its disk as it was."""
@@ -208,20 +212,23 @@ def start(name: str) -> None:
 
     answers = control.start(name)
     if not answers:
-        print(f"{name} does not answer yet; `fofoca lab log {name}` shows what it says", file=sys.stderr)
+        print(f"{name} is not responding yet. Run `fofoca lab log {name}` to see its log.", file=sys.stderr)
 
 
-@lab.command(short_help="Cut the links between a node and others.")
+@lab.command(short_help="Cut the network links between nodes.")
 @click.argument("name", type=NODE, metavar="NODE")
 @click.argument("others", type=NODE, metavar="[OTHER]...", nargs=-1)
 def cut(name: str, others: tuple[str, ...]) -> None:
     """Cut the links between a node and others (all others where none is named), both ways."""
     from node.lab import control
 
-    print(f"{name} no longer reaches {', '.join(control.cut(name, others))}; `fofoca lab heal` undoes it")
+    print(
+        f"{name} can no longer reach {', '.join(control.cut(name, others))}. "
+        "Run `fofoca lab heal` to restore the links."
+    )
 
 
-@lab.command(short_help="Undo all cuts.")
+@lab.command(short_help="Restore all cut network links.")
 def heal() -> None:
     """Undo all cuts."""
     from node.lab import control
@@ -229,9 +236,9 @@ def heal() -> None:
     control.heal()
 
 
-@lab.command(short_help="Print the end of an agent's log.")
+@lab.command(short_help="Print the last lines of an agent's log.")
 @click.argument("name", type=NODE, metavar="NODE")
-@click.option("--lines", type=click.IntRange(1), default=50, show_default=True, help="How many lines.")
+@click.option("--lines", type=click.IntRange(1), default=50, show_default=True, help="Number of lines.")
 def log(name: str, lines: int) -> None:
     """Print the end of an agent's log."""
     from node.lab import status as looking
@@ -240,13 +247,13 @@ def log(name: str, lines: int) -> None:
     print("\n".join(looking.last_log_lines(node, lines)))
 
 
-@lab.command(short_help="A guided tour in under a minute.")
+@lab.command(short_help="Run a guided demo in under a minute.")
 @click.option(
     "--runtime",
     type=click.Choice(["auto", "lxc", "process"]),
     default="auto",
     show_default=True,
-    help="The runtime of tasks.",
+    help="Runtime for tasks.",
 )
 def demo(runtime: str) -> None:
     """Three nodes share work, lose an agent, lose a host, and leave no trace."""
@@ -258,7 +265,7 @@ def demo(runtime: str) -> None:
 
 def description(running: Lab) -> str:
     """Return the kind of the lab in words."""
-    places = "each in namespaces of its own" if running.isolated else "as plain processes on loopback"
+    places = "each in its own namespaces" if running.isolated else "as plain processes on loopback"
     return f"{places}, tasks run by {'LXC' if running.runtime == 'lxc' else running.runtime}"
 
 

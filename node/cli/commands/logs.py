@@ -47,16 +47,16 @@ class Logged(click.ParamType[JobTasks | str]):
 
 @click.command()
 @click.argument("source", type=Logged(), metavar="ID[.TASKS]|SERVICE|SITE")
-@click.option("--task", type=click.IntRange(0), help="Only this task of an array.")
-@click.option("--follow", "-f", is_flag=True, help="Go on until the tasks have ended.")
-@click.option("--tail", "-n", type=click.IntRange(0), metavar="N", help="Begin with the last N lines of each task.")
-@click.option("--since", metavar="WHEN", help="Only what was written since: 10m, 16:30, 2027-01-31T16:30.")
-@click.option("--timestamps", "-t", is_flag=True, help="Print when each line was written, good to a second.")
-@click.option("--stdout", "only_stdout", is_flag=True, help="Only standard output.")
-@click.option("--stderr", "only_stderr", is_flag=True, help="Only standard error.")
-@click.option("--attempt", type=click.IntRange(1), metavar="N", help="Only what this attempt wrote.")
-@click.option("--previous", "-p", is_flag=True, help="Only what the attempt before the newest wrote.")
-@click.option("--owner", metavar="USER", help="Another user's service, for operators.")
+@click.option("--task", type=click.IntRange(0), help="Show only this task of an array.")
+@click.option("--follow", "-f", is_flag=True, help="Stream output until the tasks finish.")
+@click.option("--tail", "-n", type=click.IntRange(0), metavar="N", help="Start with the last N lines of each task.")
+@click.option("--since", metavar="WHEN", help="Show only output since this time: 10m, 16:30 or 2027-01-31T16:30.")
+@click.option("--timestamps", "-t", is_flag=True, help="Print a timestamp on each line, accurate to one second.")
+@click.option("--stdout", "only_stdout", is_flag=True, help="Show only standard output.")
+@click.option("--stderr", "only_stderr", is_flag=True, help="Show only standard error.")
+@click.option("--attempt", type=click.IntRange(1), metavar="N", help="Show only the output of this attempt.")
+@click.option("--previous", "-p", is_flag=True, help="Show only the output of the attempt before the newest.")
+@click.option("--owner", metavar="USER", help="Owner of the service (operators only).")
 @connect.asks_node
 def logs(
     source: JobTasks | str,
@@ -80,13 +80,16 @@ def logs(
     --follow goes on with those that come. Output that is no longer kept is named on stderr, and the exit code is 74.
     """
     if attempt is not None and previous:
-        raise click.UsageError("--attempt and --previous name two attempts; give one of them")
+        raise click.UsageError("Specify either --attempt or --previous, not both.")
     agents = connect.agents()
     named: int | str = "previous" if previous else attempt or 0
     wanted = Wanted(agents, _streams(follow, only_stdout, only_stderr), tail, _since(since), named, follow)
     if isinstance(source, str):
         if task is not None or named:
-            raise click.UsageError("--task, --attempt and --previous are of a job; `fofoca service show` has their ids")
+            raise click.UsageError(
+                "--task, --attempt and --previous apply only to jobs. "
+                "Run `fofoca service show` to find the job IDs of a service."
+            )
         _print_timed(wanted, timestamps, (SiteTasks if ":" in source else ServiceTasks)(wanted, source, owner))
         return
     tasks = JobTasks(source.id, ((task, task),)) if task is not None else source
@@ -199,7 +202,7 @@ def _explain_silence(agents: Agents, job: JobTasks) -> None:
     """Say why tasks that wrote nothing may not have run at all."""
     for task in whole_job(agents, job.path)["tasks"][:EXPLAINED_MAX]:
         if task["state"] in ("pending", "failed", "lost", "cancelled") and task.get("reason"):
-            print(f"fofoca: task {task['index']} wrote nothing: {printable(task['reason'])}", file=sys.stderr)
+            print(f"fofoca: Task {task['index']} has no output: {printable(task['reason'])}", file=sys.stderr)
 
 
 def _print_timed(wanted: Wanted, timestamps: bool, tasks: Iterable[TimedStream]) -> bool:
@@ -247,9 +250,9 @@ def _copy_present(streams: list[Stream], *, chosen_here: bool) -> None:
         stream.attempt = chosen.get(stream.task, stream.attempt)
         stream.copy_present()
         if chosen_here and stream.task not in chosen and 0 < int(stream.attempt) < stream.newest:
-            whose = f"task {stream.task}'s " if stream.prefixed else ""
+            whose = f" of task {stream.task}" if stream.prefixed else ""
             print(
-                f"fofoca: {whose}attempt {stream.newest} has written nothing yet; this is of attempt {stream.attempt}",
+                f"fofoca: Attempt {stream.newest}{whose} has no output yet. Showing attempt {stream.attempt}.",
                 file=sys.stderr,
             )
         chosen[stream.task] = stream.attempt

@@ -28,9 +28,9 @@ BAR_WIDTH = 5  # with which a usual row fits into 80 columns
 
 @click.command()
 @click.argument("name", required=False, type=NODE)
-@click.option("--watch", is_flag=True, help="Show anew every second, until interrupted.")
-@click.option("--labels", is_flag=True, help="Show every label instead, what each node can do included.")
-@click.option("--overcommit", is_flag=True, help="Show what is promised, used and expected, and what is waited for.")
+@click.option("--watch", is_flag=True, help="Refresh every second until interrupted.")
+@click.option("--labels", is_flag=True, help="Show all labels instead, including each node's capabilities.")
+@click.option("--overcommit", is_flag=True, help="Show committed, used and predicted resources, and resource pressure.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
 def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, as_json: bool) -> None:
@@ -54,7 +54,7 @@ def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, as_json
 
 
 @click.command()
-@click.option("--watch", is_flag=True, help="Show anew every second, until interrupted.")
+@click.option("--watch", is_flag=True, help="Refresh every second until interrupted.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
 def members(watch: bool, as_json: bool) -> None:
@@ -100,7 +100,7 @@ def _of_absent_homes(agents: Agents, node: str) -> list[list[Any]]:
     try:
         tasks = agents.get(f"/v1/nodes/{quote(node, safe='')}/tasks").json()
     except ApiProblem as problem:  # the node is away, or of an earlier release
-        print(f"fofoca: what {node} runs for homes that are away is not in this list: {problem}", file=sys.stderr)
+        print(f"fofoca: Tasks on {node} whose home node is unreachable are not listed: {problem}", file=sys.stderr)
         return []
     return [
         [
@@ -114,7 +114,7 @@ def _of_absent_homes(agents: Agents, node: str) -> list[list[Any]]:
 
 def print_overcommit(nodes: list[dict[str, Any]]) -> None:
     """Print the table of `fofoca nodes --overcommit`: a line for each resource, of each node and of all live ones."""
-    head = ["NODE", "OF", "HAS", "PERMITS", "PROMISED", "USED", "PEAK", "SURE", "WAITING"]
+    head = ["NODE", "OF", "HAS", "PERMITS", "COMMITTED", "USED", "PEAK", "CONFIDENCE", "WAITING"]
     alive = [node for node in nodes if node["state"] == "alive"]
     rows = []
     for node in [*nodes, *([_together(alive)] if len(alive) > 1 else [])]:
@@ -123,7 +123,7 @@ def print_overcommit(nodes: list[dict[str, Any]]) -> None:
             ratio, learns = node["permitted"][name], name in (node.get("learns") or ())
             permits = text({field: round(has[field] * ratio)})
             rows.append([
-                node["name"], name, text(has), f"{permits} {'learnt' if learns else f'x{ratio:.3g}'}",
+                node["name"], name, text(has), f"{permits} {'learned' if learns else f'x{ratio:.3g}'}",
                 text(node["committed"]), text(node["used"]), text(peak) if peak else "",
                 f"{node.get('sure', 0):.0%}" if peak else "", f"{(node.get('pressure') or {}).get(name, 0):.0%}",
             ])  # fmt: skip
@@ -173,7 +173,7 @@ def _label_notes(labels: dict[str, str]) -> list[str]:
 def _lost_host_row(node: dict[str, Any]) -> list[Any]:
     """Its amounts, state of work and version are those of its stand-in, so none is shown."""
     at = node["labels"][STAND_IN]
-    notes = [f"{at} stands in for its jobs"] if node.get("stand_in", at) else []  # an older node doesn't say
+    notes = [f"{at} has taken over its jobs"] if node.get("stand_in", at) else []  # an older node doesn't say
     notes += _label_notes(node["labels"])
     return [node["name"], node["state"], "-", "", "-", "-", "", "-", "-", ", ".join(notes)]
 
@@ -193,7 +193,7 @@ def _node_row(node: dict[str, Any]) -> list[Any]:
     if node.get("trouble") and node.get("draining"):
         notes[-1] += f": {node['trouble']}"
     elif node.get("trouble"):
-        notes.append(f"{'lately' if node.get('accepting', True) else 'unfit'}: {node['trouble']}")
+        notes.append(f"{'recent error' if node.get('accepting', True) else 'unhealthy'}: {node['trouble']}")
     notes += [_reserved(each) for each in node.get("reservations") or ()]
     notes += [f"orphans of {home}: {count}" for home, count in (node.get("orphans") or {}).items()]
     if labels.get(RUNTIME) == PLAIN_PROCESSES:

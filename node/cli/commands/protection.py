@@ -22,9 +22,9 @@ HOSTS_MIN = 3
 ATTEMPTS, ATTEMPTS_APART_S = 3, 2.0
 
 
-@click.command("protect", short_help="Have jobs survive the loss of their home.")
+@click.command("protect", short_help="Make the cluster highly available.")
 @click.argument("hosts", nargs=-1, type=NODE, metavar="[HOST]...")
-@click.option("--off", is_flag=True, help="Have each host keep its own jobs alone again.")
+@click.option("--off", is_flag=True, help="Turn replication off, so that each host stores only its own jobs.")
 @output.told(lambda told: click.echo(in_a_line(told)))
 @connect.asks_node
 def protect(hosts: tuple[str, ...], off: bool) -> Any:
@@ -32,18 +32,18 @@ def protect(hosts: tuple[str, ...], off: bool) -> Any:
     five where there are ten, in an etcd that the agents look after. Jobs go on meanwhile. HOSTs are three to five that
     should do it; otherwise they are chosen. `fofoca cluster join` does this on the third host by itself."""
     if off and hosts:
-        raise click.UsageError("--off takes no hosts", click.get_current_context())
+        raise click.UsageError("Cannot specify hosts with --off.", click.get_current_context())
     return order(connect.agents(), protected=not off, hosts=hosts)
 
 
-@click.command("recover", short_help="Go on after most hosts that keep the records are lost.")
-@click.option("--yes", is_flag=True, help="Don't ask.")
+@click.command("recover", short_help="Recover after etcd has permanently lost quorum.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
     "--here",
     "config",
     metavar="CONFIG",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Where no agent can start: with this host's records, by its agent's configuration.",
+    help="Recover from this host's records, using the agent configuration CONFIG. Use this if no agent can start.",
 )
 @output.told(lambda told: click.echo(summary(told)))
 @connect.asks_node
@@ -56,7 +56,7 @@ def recover(yes: bool, config: Path | None) -> Any:
     agents = connect.agents()
     if not yes:
         away = [each["node"] for each in agents.get("/v1/cluster").json()["members"] if each["away"]]
-        click.confirm(f"Gone for good: {', '.join(away) or 'nobody'}?", abort=True, err=True)
+        click.confirm(f"Are these hosts permanently gone: {', '.join(away) or '(none)'}?", abort=True, err=True)
     return agents.post("/v1/cluster/recovery", {}).json()
 
 
@@ -71,10 +71,13 @@ def _recover_here(path: Path, yes: bool) -> Any:
     own = OwnPart(config, config.data_dir)
     members = dict(own.place.now.members)
     if config.node_name not in members:
-        raise NotNow(f"this host has no records; they are on {', '.join(members) or 'none: each host keeps its own'}")
+        raise NotNow(
+            "Cannot recover from this host: it is not an etcd member. "
+            f"The job records are on {', '.join(members) or 'the individual hosts, without replication'}."
+        )
     others = ", ".join(name for name in members if name != config.node_name)
     if not yes:
-        click.confirm(f"Gone for good: {others}?", abort=True, err=True)
+        click.confirm(f"Are these hosts permanently gone: {others}?", abort=True, err=True)
     trio.run(own.recover)
     kept = {"node": config.node_name, "well": True, "away": False}
     return {"name": config.cluster.name, "protected": True, "hosts_that_may_be_lost": 0, "members": [kept],
@@ -95,19 +98,19 @@ def protect_if_undecided(agents: Agents) -> str:
             why = error
         if attempt < ATTEMPTS - 1:  # it may not have heard all of the others yet
             time.sleep(ATTEMPTS_APART_S)
-    return f"jobs don't survive the loss of their host yet: {why}; later: fofoca cluster protect"
+    return f"The cluster is not highly available yet: {str(why).rstrip('.')}. Run `fofoca cluster protect` later."
 
 
 def in_a_line(told: Any) -> str:
     """Say what is protected, and who keeps the records."""
     if not told["protected"]:
-        return "each host keeps its own jobs alone: `fofoca cluster` says what that means"
+        return "Each host stores only its own jobs. Run `fofoca cluster` for details."
     count = told["hosts_that_may_be_lost"]
     keepers = ", ".join(member["node"] for member in told["members"])
     if unprotected := ", ".join(told["unprotected"]):
-        lost = f"those submitted through {unprotected} are still lost with their host"
-        return f"the jobs' records are on {keepers}; {lost}"
-    return f"jobs survive the loss of any {count} host{'s' * (count != 1)}: their records are on {keepers}"
+        lost = f"Jobs submitted through {unprotected} are not replicated and would be lost with their host."
+        return f"Job records are stored on {keepers}. {lost}"
+    return f"Jobs survive the loss of any {count} host{'s' * (count != 1)}. Job records are stored on {keepers}."
 
 
 def summary(told: Any) -> str:
@@ -118,7 +121,7 @@ def summary(told: Any) -> str:
 def _begin(told: Any) -> str:
     """Name the cluster, and the hosts that are away just now."""
     away = told.get("away") or ()  # an older node doesn't say
-    return f"Cluster {told['name']}: {', '.join(away)}{f' {_are(away)} away; ' if away else ''}"
+    return f"Cluster {told['name']}: {', '.join(away)}{f' {_are(away)} unreachable; ' if away else ''}"
 
 
 def _are(names: Sized) -> str:
@@ -128,7 +131,7 @@ def _are(names: Sized) -> str:
 def more_to_lose(told: Any) -> str:
     """Say how many more hosts a protected cluster may lose."""
     count = told["hosts_that_may_be_lost"]
-    return f"{count or 'no'} more host{'s' * (count != 1)} may be lost without losing a job"
+    return f"{count or 'no'} more host{'s' * (count != 1)} can fail without losing a job"
 
 
 def _protected(told: Any) -> list[str]:
@@ -138,37 +141,44 @@ def _protected(told: Any) -> list[str]:
     many = len(members) // 2 + 1
     if sum(member["well"] for member in members) < many:
         return [
-            f"Cluster {told['name']}: what runs goes on, but nothing new starts, for most records can't be reached.",
-            f"The jobs' records are on {keepers}; away are {away or 'none of them'}.",
-            "All goes on by itself when they are back.",
-            "If they are gone for good: fofoca cluster recover",
+            f"Cluster {told['name']}: etcd has no quorum. Running tasks continue, but no new tasks start.",
+            f"Job records are stored on {keepers}. Unreachable: {away or 'none'}.",
+            "The cluster resumes automatically when these hosts return.",
+            "If they are permanently gone, run: fofoca cluster recover",
         ]
     lines = [
         f"{_begin(told)}{more_to_lose(told)}.",
-        "It is protected: a lost host's waiting jobs keep their places, and what ran there starts where there is room.",
-        f"The jobs' records are on {keepers}.",
-        f"If {many} of these were lost at once, nothing new would start until `fofoca cluster recover`.",
+        "The cluster is highly available. If a host fails, its pending jobs keep their queue positions, and its tasks "
+        "restart on nodes with free capacity.",
+        f"Job records are stored on {keepers}.",
+        f"If {many} of these hosts fail at once, no new tasks start until you run `fofoca cluster recover`.",
     ]
     if len(members) < HOSTS_MIN:
-        lines[3] = "Others with etcd begin to keep them as well, as soon as there are any."
+        lines[3] = "More hosts with etcd will replicate the records as soon as they are available."
     if away:
-        lines[2] = f"The jobs' records are on {keepers}; {away} is away, and replaced if that lasts."
+        lines[2] = (
+            f"Job records are stored on {keepers}. Unreachable: {away}. A member that stays unreachable is replaced."
+        )
     if told["unprotected"]:
-        lines.append(f"Lost with their host are still jobs submitted through {', '.join(told['unprotected'])}.")
+        lines.append(
+            f"Jobs submitted through {', '.join(told['unprotected'])} are not replicated and would be lost with their "
+            "host."
+        )
     return lines
 
 
 def _unprotected(told: Any) -> list[str]:
     if told["own_etcd"] and not told["unprotected"]:
         return [
-            f"{_begin(told)}its jobs' records are in an etcd that the nodes' configuration names.",
-            "A lost host's waiting jobs keep their places, and what ran there starts again elsewhere.",
-            "How many hosts may be lost is up to that etcd: fofoca node check",
+            f"{_begin(told)}job records are stored in the external etcd from the nodes' configuration.",
+            "If a host fails, its pending jobs keep their queue positions, and its tasks restart on other nodes.",
+            "Fault tolerance depends on that etcd. To check it, run: fofoca node check",
         ]
     return [
-        f"{_begin(told)}it is not protected, so each host keeps the jobs submitted through it.",
-        "While a host is away, what runs of these goes on and the rest waits; if its disk is gone, they are gone.",
-        "Jobs submitted through others go on: what ran on the lost host starts again elsewhere.",
-        "Three hosts with etcd (on Debian: apt-get install etcd-server) can keep all jobs together.",
-        "To have them do it: fofoca cluster protect",
+        f"{_begin(told)}it is not highly available, so each host stores the jobs submitted through it.",
+        "While a host is unreachable, the running tasks of its jobs continue and the rest wait. "
+        "If its disk is lost, its jobs are lost.",
+        "Jobs submitted through other hosts continue. Their tasks on the failed host restart elsewhere.",
+        "Three hosts with etcd (on Debian: apt-get install etcd-server) can replicate all jobs.",
+        "To enable this, run: fofoca cluster protect",
     ]

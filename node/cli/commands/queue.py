@@ -67,13 +67,13 @@ def starts_in(start_in_s: float | None) -> str:
 
 def _note(row: dict[str, Any]) -> str:
     if row["quota"]:
-        return f"no room in the limit of {row['quota'].replace('/', ' ')}"
+        return f"the quota of {row['quota'].replace('/', ' ')} is exhausted"
     nodes = row.get("making_room", 0)
-    return f"lower tiers give way on {nodes} node{'s' * (nodes != 1)}" if nodes else ""
+    return f"preempting lower tiers on {nodes} node{'s' * (nodes != 1)}" if nodes else ""
 
 
 @click.command()
-@click.option("--once", is_flag=True, help="Show once and end.")
+@click.option("--once", is_flag=True, help="Print once and exit.")
 @connect.asks_node
 def top(once: bool) -> None:
     """Watch the cluster: its nodes, the line of waiting jobs, and the newest jobs; until interrupted."""
@@ -97,9 +97,9 @@ def _print_top(agents: Agents) -> None:
     ]
     output.print_table(["JOB", "NAME", "OWNER", "STATE", "TASKS", *ASKS], rows)
     if len(jobs) > len(rows):
-        print(f"... and {len(jobs) - len(rows)} older ones")
+        print(f"... and {len(jobs) - len(rows)} older jobs")
     if missing := answer.missing:
-        print(f"no answer from {missing}; their jobs are not in this list")
+        print(f"No response from {missing}. Jobs submitted there are not listed.")
 
 
 def _counts(tasks: dict[str, int]) -> str:
@@ -125,20 +125,28 @@ def _live(print_once: Callable[[], None]) -> None:
 
 
 @click.command()
-@click.option("--by", "keys", default="day,user", metavar="KEYS", help="day, user, account or job; several by commas.")
-@click.option("--first", metavar="DAY", help="From this day on: 2027-01-31. [default: 30 days ago]")
-@click.option("--last", metavar="DAY", help="Up to this day. [default: today, UTC]")
-@click.option("--user", metavar="NAME", help="This user's alone.")
-@click.option("--account", metavar="NAME", help="This account's alone.")
-@click.option("--csv", "as_csv", is_flag=True, help="Print CSV, with whole milliseconds.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, with whole milliseconds.")
+@click.option(
+    "--by",
+    "keys",
+    default="day,user",
+    metavar="KEYS",
+    help="Comma-separated keys to group by: day, user, account or job.",
+)
+@click.option("--first", metavar="DAY", help="First day to include, such as 2027-01-31. [default: 30 days ago]")
+@click.option("--last", metavar="DAY", help="Last day to include. [default: today, UTC]")
+@click.option("--user", metavar="NAME", help="Show only this user.")
+@click.option("--account", metavar="NAME", help="Show only this account.")
+@click.option("--csv", "as_csv", is_flag=True, help="Print CSV, with times in whole milliseconds.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, with times in whole milliseconds.")
 @connect.asks_node
 def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
     """Show the resources that ended attempts reserved and used, added up by day, user, account or job."""
     chosen = keys.split(",")
     unknown = next((key for key in chosen if key not in KEYS), None)
     if unknown is not None:
-        raise click.UsageError(f"--by: {unknown!r} is not one of {', '.join(KEYS)}", click.get_current_context())
+        raise click.UsageError(
+            f"--by: {unknown!r} is not valid. Use one or more of {', '.join(KEYS)}.", click.get_current_context()
+        )
     by = "job" if "job" in chosen else "day"
     answer = connect.agents().get("/v1/usage", by=by, first=wanted["first"], last=wanted["last"])
     rows = [row for row in answer.json() if all(wanted[key] in (None, row[key]) for key in ("user", "account"))]
@@ -150,7 +158,7 @@ def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
     else:
         _print_usage(chosen, sums)
     if missing := answer.missing:
-        print(f"fofoca: no answer from {missing}; what their jobs used is not in this list", file=sys.stderr)
+        print(f"fofoca: No response from {missing}. Jobs submitted there are not included.", file=sys.stderr)
 
 
 def add_up(rows: list[dict[str, Any]], keys: list[str]) -> list[dict[str, Any]]:

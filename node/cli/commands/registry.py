@@ -29,18 +29,28 @@ def _how(command: Any) -> Any:
     """Options of how a registry is called."""
     options = (
         click.option(
-            "--beside", multiple=True, metavar="HOST", help="One more host it may send nodes to; *.HOST: any below."
+            "--beside",
+            multiple=True,
+            metavar="HOST",
+            help="Another host that the registry may redirect nodes to. *.HOST matches any subdomain.",
         ),
-        click.option("--mirror", multiple=True, metavar="HOST[/PATH]", help="Asked before it; may be repeated."),
-        click.option("--registry-ca", type=click.Path(path_type=Path), metavar="FILE", help="Its own authority (PEM)."),
-        click.option("--plain-http/--https", default=None, help="Whether it speaks HTTP without TLS."),
+        click.option(
+            "--mirror", multiple=True, metavar="HOST[/PATH]", help="Mirror to try before the registry. Can be repeated."
+        ),
+        click.option(
+            "--registry-ca",
+            type=click.Path(path_type=Path),
+            metavar="FILE",
+            help="CA certificate of the registry, in PEM format.",
+        ),
+        click.option("--plain-http/--https", default=None, help="Connect with plain HTTP or with HTTPS."),
     )
     for option in reversed(options):
         command = option(command)
     return command
 
 
-@registry.command("allow", short_help="Let images be pulled from a registry.")
+@registry.command("allow", short_help="Allow pulling images from a registry.")
 @click.argument("host", metavar="HOST[:PORT]")
 @_how
 @connect.asks_node
@@ -49,10 +59,15 @@ def allow(host: str, **how: Any) -> None:
     _put(host, _order(**how))
 
 
-@registry.command("login", short_help="Pull from a registry as a user.")
+@registry.command("login", short_help="Log in to a registry.")
 @click.argument("host", metavar="[HOST[:PORT]]", default=HUB)
-@click.option("--user", "--username", "-u", metavar="NAME", help="[asked for on a terminal]")
-@click.option("--password", "-p", metavar="TEXT", help="Others on this machine may see it; it is asked for without.")
+@click.option("--user", "--username", "-u", metavar="NAME", help="Username. [default: prompt on a terminal]")
+@click.option(
+    "--password",
+    "-p",
+    metavar="TEXT",
+    help="Password. Other users on this machine may see it. Omit the option to be prompted.",
+)
 @click.option("--password-stdin", is_flag=True, help="Read the password from standard input.")
 @_how
 @connect.asks_node
@@ -64,11 +79,11 @@ def login(host: str, user: str | None, password: str | None, password_stdin: boo
     if password_stdin:
         password = sys.stdin.read().rstrip("\r\n")
     if not sys.stdin.isatty() and (user is None or password is None):
-        raise CommandError("without a terminal, give --user and --password-stdin")
+        raise CommandError("Cannot prompt for credentials without a terminal. Use --user and --password-stdin.")
     user = user or click.prompt("User", err=True)
     password = password if password is not None else click.prompt("Password", hide_input=True, err=True)
     _put(host, {**_order(**how), "user": user, "password": password})
-    print(f"every node pulls from {host} as {user}", file=sys.stderr)
+    print(f"All nodes now pull from {host} as {user}.", file=sys.stderr)
 
 
 def _order(
@@ -79,9 +94,7 @@ def _order(
         try:
             order["authorities"] = registry_ca.read_text(errors="replace")
         except OSError as error:
-            raise CommandError(
-                f"--registry-ca {registry_ca}: expected a readable file of certificates ({error})"
-            ) from None
+            raise CommandError(f"--registry-ca: Cannot read the certificate file {registry_ca}: {error}.") from None
     return {key: value for key, value in order.items() if value is not None}
 
 
@@ -96,11 +109,11 @@ def _put(host: str, order: dict[str, Any]) -> None:
 def _path(host: str) -> str:
     name = registry_host(host)
     if "/" in name:
-        raise CommandError(f"registry: {host!r} is not valid; expected HOST or HOST:PORT, as images' names begin")
+        raise CommandError(f"registry: {host!r} is not valid. Use HOST or HOST:PORT, as at the start of an image name.")
     return f"/v1/registries/{quote(name, safe=':')}"
 
 
-@registry.command("ls", short_help="List the registries that are allowed.")
+@registry.command("ls", short_help="List the allowed registries.")
 @output.told(
     output.table(
         REGISTRY="host", USER=lambda each: each["user"] or "-", MIRRORS=lambda each: " ".join(each["mirrors"]) or "-"
@@ -112,7 +125,7 @@ def list_registries() -> Any:
     return connect.agents().get("/v1/registries").json()
 
 
-@registry.command("rm", short_help="Pull nothing more from registries.")
+@registry.command("rm", short_help="Remove registries from the allowed list.")
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST[:PORT]...")
 @connect.asks_node
 def remove(hosts: tuple[str, ...]) -> None:

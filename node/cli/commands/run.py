@@ -34,9 +34,14 @@ CODE_MAX = 255
 
 @click.command(cls=job.JobCommand)
 @job.options
-@click.option("--quiet", "-q", is_flag=True, help="Say nothing of one's own: neither why it waits nor how it ended.")
-@click.option("--interactive", "-i", is_flag=True, help="Pass standard input on.")
-@click.option("--tty", "-t", is_flag=True, help="Give the command a terminal.")
+@click.option(
+    "--quiet",
+    "-q",
+    is_flag=True,
+    help="Do not print status messages, such as why the job is pending or how it finished.",
+)
+@click.option("--interactive", "-i", is_flag=True, help="Forward standard input to the command.")
+@click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
 @connect.asks_node
 def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **given: Any) -> None:
     """Run a job and stay with it: its tasks' output comes here, and the exit code is theirs.
@@ -168,8 +173,8 @@ class _Output(threading.Thread):
             self.unread = True
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
         except OSError as error:
-            where = f"`fofoca logs {self._job_id}` has what its node keeps"
-            print(f"fofoca: {self._name} can't be written here: {error.strerror}; {where}", file=sys.stderr)
+            where = f"Run `fofoca logs {self._job_id}` to see the output stored on the node."
+            print(f"fofoca: Cannot write {self._name}: {error.strerror}. {where}", file=sys.stderr)
             self.incomplete = True
 
     def _copy(self) -> None:
@@ -183,7 +188,7 @@ class _Output(threading.Thread):
             except (AgentUnreachable, ApiProblem) as error:
                 answered_at = max((each.answered_at for each in streams if each.answered_at), default=answered_at)
                 if not may_pass(error, answered_at):
-                    print(f"fofoca: the rest of {self._name} is not to be had: {error}", file=sys.stderr)
+                    print(f"fofoca: The rest of {self._name} is unavailable: {error}", file=sys.stderr)
                     self.incomplete = True
                     return
                 time.sleep(RETRY_S)

@@ -16,7 +16,7 @@ from node.cli.names import SCHEDULE
 
 name_argument = click.argument("name", type=SCHEDULE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
-owner_option = click.option("--owner", metavar="USER", help="Another user's schedule, for operators.")
+owner_option = click.option("--owner", metavar="USER", help="Owner of the schedule (operators only).")
 
 
 @click.group()
@@ -41,8 +41,8 @@ _print_schedules = output.table(
 
 
 @schedule.command("ls", short_help="List schedules.")
-@click.option("--owner", metavar="USER", help="Only this user's.")
-@output.told(_print_schedules, "Print JSON, with the last runs.")
+@click.option("--owner", metavar="USER", help="List only this user's schedules.")
+@output.told(_print_schedules, "Print JSON, including recent runs.")
 @connect.asks_node
 def list_schedules(owner: str | None) -> Any:
     """List your schedules; operators see everybody's."""
@@ -57,7 +57,7 @@ def _print_schedule(told: dict[str, Any]) -> None:
     _print_runs(told["runs"])
 
 
-@schedule.command("show", short_help="Show a schedule and its last runs.")
+@schedule.command("show", short_help="Show a schedule and its recent runs.")
 @name_argument
 @owner_option
 @output.told(_print_schedule)
@@ -87,10 +87,10 @@ def _step(name: str, text: str, help_text: str) -> None:
         for_each(names, tell)
 
 
-_step("pause", "Start no further runs.", "Start no further runs of schedules; running jobs go on.")
-_step("resume", "Go on after a pause.", "Let schedules go on. Moments that passed meanwhile are not made up for.")
-_step("run", "Run once now.", "Run schedules once now, beside their times; print the jobs' ids.")
-_step("rm", "Forget schedules.", "Forget schedules; running jobs go on.")
+_step("pause", "Pause schedules.", "Pause schedules, so that they start no new runs. Running jobs continue.")
+_step("resume", "Resume paused schedules.", "Resume paused schedules. Runs that were due during the pause are skipped.")
+_step("run", "Run schedules once, immediately.", "Start one extra run of each schedule now, and print the job IDs.")
+_step("rm", "Remove schedules.", "Remove schedules. Running jobs continue.")
 
 
 def create(

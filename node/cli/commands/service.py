@@ -39,9 +39,9 @@ LATER = "service_waits"
 """While all services of a file are deployed: the waits for those that no other needs healthy."""
 
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
-owner_option = click.option("--owner", metavar="USER", help="Another user's service, for operators.")
+owner_option = click.option("--owner", metavar="USER", help="Owner of the service (operators only).")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the service as JSON.")
-detach_option = click.option("--detach", "-d", is_flag=True, help="Don't wait until it is healthy.")
+detach_option = click.option("--detach", "-d", is_flag=True, help="Do not wait until the service is healthy.")
 
 
 @click.group()
@@ -82,7 +82,9 @@ class DeployCommand(job.JobCommand):
         later: list[Callable[[], None]] = []
         for each, meta in contexts:
             if each.params["as_json"]:
-                raise click.UsageError("--json shows one service; name it first", ctx)
+                raise click.UsageError(
+                    "--json supports only one service. Specify the service name as the first argument.", ctx
+                )
             project = shortened(meta[PROJECT], PROJECT_LENGTH_MAX)
             with each.scope(cleanup=False):  # a missing external volume stops the deploy before the first service
                 compose_volumes.locate(each.params["named_volumes"], project, each.params["owner"])
@@ -111,7 +113,7 @@ def _wait_for_all(waits: list[Callable[[], None]]) -> None:
         except CommandError as error:
             troubles.append(str(error))
     if troubles:
-        raise CommandError("; ".join(troubles), TASK_FAILED)
+        raise CommandError(" ".join(each.rstrip(".") + "." for each in troubles), TASK_FAILED)
 
 
 class FileOption(click.Option):
@@ -133,11 +135,16 @@ def _take_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
         context.meta[AWAITED] = awaited
 
 
-@service.command("deploy", cls=DeployCommand, short_help="Start a service, or change it.")
+@service.command("deploy", cls=DeployCommand, short_help="Create or update a service.")
 @job.options
-@click.option("--replicas", type=click.IntRange(0), metavar="N", help="How many instances.  [default: as before, or 1]")
 @click.option(
-    "--at-once", type=click.IntRange(1), metavar="N", help="Replace so many at once.  [default: as before, or 1]"
+    "--replicas", type=click.IntRange(0), metavar="N", help="Number of instances.  [default: unchanged, or 1]"
+)
+@click.option(
+    "--at-once",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Number of instances to replace at a time.  [default: unchanged, or 1]",
 )
 @click.option(
     "--file",
@@ -149,13 +156,15 @@ def _take_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
     expose_value=False,
     is_eager=True,
     callback=_take_file,
-    help="Options and command from a TOML file, or the services of a Compose file; further ones change the first.",
+    help="Read options and the command from a TOML file, or services from a Compose file. "
+    "Additional Compose files override the first.",
 )
 @click.option(
     "--project",
     metavar="NAME",
     expose_value=False,
-    help="Keep the services apart from others of their names.  [default: of a Compose file as Compose has it]",
+    help="Project that separates these services from others with the same names. "
+    " [default: for a Compose file, the name that Compose uses]",
 )
 @click.option(
     "--copy-folders",
@@ -164,11 +173,11 @@ def _take_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
     help="Copy folders of this machine that a Compose file names into volumes. Writable folders are copied once, and "
     "read-only folders on every deploy.",
 )
-@click.option("--folder", "folders", multiple=True, hidden=True, help="VOLUME=FOLDER to copy, of a Compose file.")
+@click.option("--folder", "folders", multiple=True, hidden=True, help="VOLUME=DIRECTORY to copy for a Compose file.")
 @click.option("--read-only-folder", "read_only_folders", multiple=True, hidden=True, help="Like --folder, every time.")
 @click.option("--named-volume", "named_volumes", multiple=True, hidden=True, help="KEY=NAME[:external], from Compose.")
-@click.option("--anew", is_flag=True, help="Take nothing over from the version before.")
-@click.option("--plan", is_flag=True, help="Change nothing; say what would happen to each instance.")
+@click.option("--anew", is_flag=True, help="Do not inherit any settings from the previous version.")
+@click.option("--plan", is_flag=True, help="Show what would happen to each instance, without changing anything.")
 @detach_option
 @json_option
 @owner_option
@@ -201,7 +210,9 @@ def deploy(
     context = click.get_current_context()
     name = context.meta[NAME]
     if not name:
-        raise click.UsageError("no name; write it first, as in `fofoca service deploy web --image shop`", context)
+        raise click.UsageError(
+            "The service name is missing. Specify it first, as in `fofoca service deploy web --image shop`.", context
+        )
     body = {**job_body.body_of(command, given), "name": name}
     job_body.refuse_empty(context, given)
     body |= {key: value for key, value in (("replicas", replicas), ("at_once", at_once)) if value is not None}
@@ -255,18 +266,20 @@ def _run_once(agents: Agents, name: str, body: dict[str, Any]) -> None:
     body.get("networking", {}).pop("publish", None)
     with job_body.naming_options():
         taken = agents.post("/v1/jobs", body).json()
-    print(f"fofoca: {name}: runs once, as job {taken['id']}", file=sys.stderr, flush=True)
+    print(f"fofoca: {name}: running once as job {taken['id']}", file=sys.stderr, flush=True)
     ended = wait_for(agents, taken["id"], None, known=True)
     if ended is None or ended["state"] != "succeeded":
-        why = ending(ended) if ended else "it has not ended"
+        why = ending(ended) if ended else "it has not finished"
         raise CommandError(
-            f"{name} has to end well before others start: {why}; see `fofoca logs {taken['id']}`", TASK_FAILED
+            f"{name} must succeed before the services that depend on it can start: {why}. "
+            f"See `fofoca logs {taken['id']}`.",
+            TASK_FAILED,
         )
-    print(f"{name}: has ended well, as job {taken['id']}")
+    print(f"{name}: succeeded as job {taken['id']}")
 
 
 @service.command("ls", short_help="List services.")
-@click.option("--owner", metavar="USER", help="Only this user's.")
+@click.option("--owner", metavar="USER", help="List only this user's services.")
 @output.told(lambda services: _print_services(services))
 @connect.asks_node
 def list_services(owner: str | None) -> Any:
@@ -298,7 +311,7 @@ def _trouble(agents: Agents, service: dict[str, Any]) -> str:
 
 def _given_up(service: dict[str, Any]) -> str:
     version = service["failed_version"]
-    return f"version {version} was given up: {service['failed_reason']}" if version else ""
+    return f"deployment of version {version} failed: {service['failed_reason']}" if version else ""
 
 
 @service.command("show", short_help="Show a service and its instances.")
@@ -325,14 +338,14 @@ _print_instances = output.table(
 def _print_service(status: dict[str, Any]) -> None:
     print(printable(_summary(status)))
     if status.get("address"):  # a node of an earlier version doesn't tell
-        print(f"address: {status['address']} (inside the cluster only: for its containers and programs on nodes)")
+        print(f"address: {status['address']} (reachable only from the cluster's containers and nodes)")
     if given_up := _given_up(status):
         print(printable(given_up))
     _print_instances(status["instances"])
     output.print_warnings(status)
 
 
-@service.command("scale", short_help="Have another number of instances.")
+@service.command("scale", short_help="Change the number of instances.")
 @name_argument
 @click.argument("replicas", type=click.IntRange(0), metavar="N")
 @detach_option
@@ -346,7 +359,7 @@ def scale(name: str, replicas: int, detach: bool, as_json: bool, owner: str | No
     _wait_and_tell(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
-@service.command("restart", short_help="Start all instances anew.")
+@service.command("restart", short_help="Restart all instances with a rolling update.")
 @name_argument
 @detach_option
 @json_option
@@ -360,9 +373,11 @@ def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
     _wait_and_tell(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
-@service.command("rollback", short_help="Go back to the version before.")
+@service.command("rollback", short_help="Roll back to the previous version.")
 @name_argument
-@click.option("--version", type=click.IntRange(1), metavar="N", help="Go to this one of those that are kept.")
+@click.option(
+    "--version", type=click.IntRange(1), metavar="N", help="Roll back to this version, which must still be stored."
+)
 @detach_option
 @json_option
 @owner_option
@@ -374,7 +389,7 @@ def rollback(name: str, version: int | None, detach: bool, as_json: bool, owner:
     _wait_and_tell(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
-@service.command("rm", short_help="End services and forget them.")
+@service.command("rm", short_help="Stop and remove services.")
 @click.argument("names", nargs=-1, required=True, type=SERVICE, metavar="NAME...")
 @owner_option
 @connect.asks_node
@@ -388,14 +403,14 @@ def plan_text(plan: dict[str, Any]) -> str:
     """Return what a deployment would change, instance by instance."""
     lines = [f"changes: {', '.join(plan['changes'])}"] if plan["changes"] else []
     for each in plan["instances"]:
-        to = f" by version {plan['version']}" if each["action"] == "replace" else ""
+        to = f" with version {plan['version']}" if each["action"] == "replace" else ""
         where = f" on {each['node']}" if each["node"] else ""
         lines.append(f"{each['action']} {each['job']}.{each['index']}{where}, version {each['version']}{to}")
     if plan["starts"]:
         lines.append(f"start {plan['starts']} of version {plan['version']}")
     if plan["doing"]:
         lines.append(plan["doing"])
-    return "\n".join(map(printable, lines)) or "nothing would change"
+    return "\n".join(map(printable, lines)) or "No changes."
 
 
 def _wait_and_tell(
@@ -412,13 +427,13 @@ def _tell(status: dict[str, Any], wanted: int, *, as_json: bool = False) -> None
     if status["version"] != wanted:
         raise CommandError(_why_not(status, wanted), TASK_FAILED)
     if why := _unhealthy(status):
-        raise CommandError(f"{status['name']} is unhealthy, and runs on: {why}", TASK_FAILED)
+        raise CommandError(f"{status['name']} is unhealthy but still running: {why}", TASK_FAILED)
 
 
 def _unhealthy(status: dict[str, Any]) -> str:
     """Return why an instance of the present version has failed a check that only reports; earlier nodes don't tell."""
     unwell = (each for each in status["instances"] if each.get("unhealthy") and each["version"] == status["version"])
-    return next((printable(each["reason"]) or "its checks failed" for each in unwell), "")
+    return next((printable(each["reason"]) or "its health checks failed" for each in unwell), "")
 
 
 def _follow(agents: Agents, name: str, owner: str | None, status: dict[str, Any]) -> dict[str, Any]:
@@ -453,10 +468,14 @@ def _why_not(status: dict[str, Any], wanted: int) -> str:
     if status["failed_version"] == wanted:
         reason = status["failed_reason"]
         if " volume " in reason:
-            reason += " (volumes are named by the nodes' operators: files.volumes in docs/operations.md)"
-        back = f"; version {status['version']} runs on" if status["version"] else ", and there is none before it"
-        return f"version {wanted} of {status['name']} was given up: {reason}{back}"
-    return f"{status['name']} runs version {status['version']}, which somebody else wanted since"
+            reason += " (operators define volumes: see files.volumes in docs/operations.md)"
+        back = (
+            f"Version {status['version']} is still running."
+            if status["version"]
+            else "There is no previous version to roll back to."
+        )
+        return f"Deployment of version {wanted} of {status['name']} failed: {reason.rstrip('.')}. {back}"
+    return f"{status['name']} is running version {status['version']}, because another deployment superseded yours."
 
 
 def _state(status: dict[str, Any]) -> str:

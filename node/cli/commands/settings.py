@@ -56,7 +56,7 @@ def settings() -> None:
     """
 
 
-@settings.command("show", short_help="Show what is set.")
+@settings.command("show", short_help="Show all settings.")
 @output.told(output.table(SETTING=lambda each: f"{each['kind']}/{each['name']}", FIELDS=lambda each: _all_shown(each)))
 @connect.asks_node
 def show_settings() -> Any:
@@ -68,10 +68,10 @@ def _all_shown(setting: dict[str, Any]) -> str:
     return " ".join(_shown(*each) for each in _fields_of(setting).items() if _says_something(*each))
 
 
-@settings.command("set", short_help="Change fields of one.")
+@settings.command("set", short_help="Create a setting or change its fields.")
 @click.argument("name", type=SETTING, metavar="KIND/NAME")
 @click.argument("fields", nargs=-1, metavar="FIELD=VALUE...")
-@click.option("--replace", is_flag=True, help="Set it as a whole: fields that are not named get their defaults.")
+@click.option("--replace", is_flag=True, help="Replace the whole setting. Omitted fields are reset to their defaults.")
 @connect.asks_node
 def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
     """Set the named fields, and leave the others as they are. FIELD= gives one its default.
@@ -86,13 +86,13 @@ def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
     agents.put(path, {field: value for field, value in given.items() if value is not None})
 
 
-@settings.command("load", short_help="Set all that a file has.")
+@settings.command("load", short_help="Apply the settings in a JSON file.")
 @click.argument("file", type=click.File("rb"), metavar="FILE.json")
 @connect.asks_node
 def load_settings(file: Any) -> None:
     """Set all that a file has, as `settings show --json` and `fofoca sim site` write it. Other settings stay as they
     are."""
-    expected = f"{file.name}: expected a list, as `fofoca settings show --json` prints it"
+    expected = f"{file.name} is not a valid settings file. Use a JSON list as printed by `fofoca settings show --json`."
     try:
         entries = parse_json(read_stream(file, FILE_BYTES_MAX))
         named = [(f"{each['kind']}/{each['name']}", _fields_of(each)) for each in entries]
@@ -105,7 +105,7 @@ def load_settings(file: Any) -> None:
         agents.put(f"/v1/settings/{_path(name)}", fields)
 
 
-@settings.command("remove", short_help="Remove one.")
+@settings.command("remove", short_help="Remove a setting.")
 @click.argument("name", type=SETTING, metavar="KIND/NAME")
 @connect.asks_node
 def remove_setting(name: str) -> None:
@@ -115,13 +115,15 @@ def remove_setting(name: str) -> None:
 
 @click.command()
 @click.argument("name")
-@click.option("--nodes", required=True, metavar="NODE,...", help="Which nodes.")
-@click.option("--user", "users", multiple=True, metavar="NAME", help="For which user; may be given several times.")
-@click.option("--account", "accounts", multiple=True, metavar="NAME", help="For which account.")
+@click.option("--nodes", required=True, metavar="NODE,...", help="Nodes to reserve.")
 @click.option(
-    "--start", default="now+0s", metavar="WHEN", help="From when: now+1h, 16:30, 2027-01-31T16:30. [default: now]"
+    "--user", "users", multiple=True, metavar="NAME", help="User who can use the reservation. Can be repeated."
 )
-@click.option("--for", "duration", required=True, metavar="TIME", help="For how long: 90m, 2h.")
+@click.option("--account", "accounts", multiple=True, metavar="NAME", help="Account that can use the reservation.")
+@click.option(
+    "--start", default="now+0s", metavar="WHEN", help="Start time: now+1h, 16:30 or 2027-01-31T16:30. [default: now]"
+)
+@click.option("--for", "duration", required=True, metavar="TIME", help="Duration, such as 90m or 2h.")
 @connect.asks_node
 def reserve(
     name: str,
@@ -154,16 +156,16 @@ def reserve(
 
 def _tell_what_runs(agents: Agents, nodes: list[str]) -> None:
     """Warn that tasks on reserved nodes are not ended when the reservation begins."""
-    then = "services leave, batch tasks may end; `fofoca drain` sets them a deadline"
+    then = "Services will move, but batch tasks can run to completion. Use `fofoca drain` to set a deadline."
     for node in agents.get("/v1/nodes").json():
         if node["name"] in nodes and (count := node["containers"]):
-            run = f"{count} task{'s run' if count != 1 else ' runs'} on {node['name']}"
-            print(f"fofoca: {run}: {then}", file=sys.stderr)
+            run = f"{count} task{'s are' if count != 1 else ' is'} running on {node['name']}"
+            print(f"fofoca: {run}. {then}", file=sys.stderr)
 
 
 def _path(name: str) -> str:
     if name.count("/") != 1:
-        raise CommandError(f"{name!r} is not valid; expected KIND/NAME such as licence/matlab")
+        raise CommandError(f"{name!r} is not valid. Use KIND/NAME, such as licence/matlab.")
     return quote(name, safe="/*")
 
 
@@ -175,7 +177,7 @@ def _field(text: str) -> tuple[str, Any]:
     """Parse one FIELD=VALUE, for the field's name in the API; None stands for its default."""
     name, equals, value = text.partition("=")
     if not equals:
-        raise CommandError(f"{text!r} is not valid; expected FIELD=VALUE")
+        raise CommandError(f"{text!r} is not valid. Use FIELD=VALUE.")
     field = FIELDS.get(name, name)
     if not value:
         return field, None
@@ -201,7 +203,7 @@ def _amount(name: str, field: str, value: str) -> float:
         return parse_cpu(value, name)
     if int(value) < CPU_MILLI_DOUBTED:
         cores = f"{int(value) / 1000:g} cores"
-        print(f"fofoca: {name}={value} means {cores}; cpu_max={value} is {value} cores", file=sys.stderr)
+        print(f"fofoca: {name}={value} means {cores}. For {value} cores, use cpu_max={value}.", file=sys.stderr)
     return int(value)
 
 

@@ -23,7 +23,7 @@ def completion(shell: str) -> None:
 
     kind = get_completion_class(shell)
     if kind is None:
-        raise click.UsageError(f"no completion for {shell}")
+        raise click.UsageError(f"Completion is not available for {shell}.")
     print(kind(program, {}, "fofoca", "_FOFOCA_COMPLETE").source())
     if shell == "bash":  # or `busybox:la` would be two words for it
         print("COMP_WORDBREAKS=${COMP_WORDBREAKS//:}")

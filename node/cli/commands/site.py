@@ -30,7 +30,7 @@ def site() -> None:
 
 
 @site.command("ls", short_help="List sites.")
-@click.option("--owner", metavar="NAME", help="Only this user's.")
+@click.option("--owner", metavar="NAME", help="List only this user's sites.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
 def list_sites(owner: str | None, as_json: bool) -> None:
@@ -42,11 +42,11 @@ def list_sites(owner: str | None, as_json: bool) -> None:
         _print_sites(answer.json())
     if missing := answer.missing:
         raise CommandError(
-            f"sites of the keepers {missing.replace(',', ', ')} are missing here: no answer", TASK_FAILED
+            f"No response from {missing.replace(',', ', ')}. Sites controlled there are not listed.", TASK_FAILED
         )
 
 
-@site.command("show", short_help="Show one site.")
+@site.command("show", short_help="Show a site.")
 @click.argument("key", type=SITE, metavar=KEY)
 @output.told(lambda status: _print_site(status))
 @connect.asks_node
@@ -65,7 +65,7 @@ def _print_site(status: dict[str, Any]) -> None:
 @site.command("wake", short_help="Start or thaw sites.")
 @click.argument("keys", nargs=-1, required=True, type=SITE, metavar=f"{KEY}...")
 @click.option("--wait", "wait_s", type=click.FloatRange(0, 60), default=30.0, show_default=True, metavar="SECONDS",
-              help="How long to wait until each answers.")  # fmt: skip
+              help="How long to wait for each site to respond.")  # fmt: skip
 @connect.asks_node
 def wake(keys: tuple[str, ...], wait_s: float) -> None:
     """Start or thaw sites, and print where each answers."""
@@ -74,11 +74,11 @@ def wake(keys: tuple[str, ...], wait_s: float) -> None:
         status = agents.post(f"{_path(key)}/wake", {}, wait_s=f"{wait_s:g}").json()
         if status["phase"] != "awake":
             why = f": {status['reason']}" if status["reason"] else ""
-            raise CommandError(f"{key} is {status['phase']}{why}", TASK_FAILED)
+            raise CommandError(f"Site {key} is {status['phase']}{why.rstrip('.')}.", TASK_FAILED)
         print(f"{status['address']}:{status['port']}")
 
 
-@site.command("sleep", short_help="End the containers of sites.")
+@site.command("sleep", short_help="Stop the containers of sites.")
 @click.argument("keys", nargs=-1, required=True, type=SITE, metavar=f"{KEY}...")
 @connect.asks_node
 def sleep(keys: tuple[str, ...]) -> None:
@@ -88,11 +88,13 @@ def sleep(keys: tuple[str, ...]) -> None:
         agents.post(f"{_path(key)}/sleep", {})
 
 
-@site.command("restart", short_help="Replace the containers of sites, a few at a time.")
+@site.command("restart", short_help="Replace site containers, a few at a time.")
 @click.argument("keys", nargs=-1, type=SITE, metavar=f"[{KEY}...]")
-@click.option("--application", metavar="NAME", help="All sites that run it, whatever its options.")
-@click.option("--owner", metavar="NAME", help="Only this user's.")
-@click.option("--at-once", default=2, show_default=True, type=click.IntRange(1, 100), help="How many at a time.")
+@click.option("--application", metavar="NAME", help="Restart all sites that run this application, with any options.")
+@click.option("--owner", metavar="NAME", help="Restart only this user's sites.")
+@click.option(
+    "--at-once", default=2, show_default=True, type=click.IntRange(1, 100), help="Number of sites to restart at a time."
+)
 @connect.asks_node
 def restart(keys: tuple[str, ...], application: str | None, owner: str | None, at_once: int) -> None:
     """Replace the containers of sites, so that they run their images as these are now: after a security update, say.
@@ -101,11 +103,11 @@ def restart(keys: tuple[str, ...], application: str | None, owner: str | None, a
     One that is asleep has the new image for its work by the clock, too.
     """
     if bool(keys) == bool(application):
-        raise CommandError("name sites by their keys, or all of an application by --application")
+        raise CommandError("Specify either site keys or --application.")
     agents = connect.agents()
     sites = agents.get("/v1/sites", owner=owner).json()
     if unknown := sorted(set(keys) - {each["key"] for each in sites}):
-        raise CommandError(f"no site {unknown[0]}; `fofoca site ls` lists them")
+        raise CommandError(f"Site {unknown[0]} not found. Run `fofoca site ls` to list the sites.")
     chosen = [each for each in sites if each["key"] in keys or each["application"].partition(";")[0] == application]
     for start in range(0, len(chosen), at_once):
         some = chosen[start : start + at_once]
@@ -114,7 +116,11 @@ def restart(keys: tuple[str, ...], application: str | None, owner: str | None, a
         for each in some:
             if why := _not_restarted(agents, each):
                 left = len(chosen) - start - at_once
-                raise CommandError(f"{each['key']} {why}; {max(0, left)} more were left as they are", TASK_FAILED)
+                raise CommandError(
+                    f"Cannot restart site {each['key']}: {why.rstrip('.')}. "
+                    f"{max(0, left)} more sites were not restarted.",
+                    TASK_FAILED,
+                )
             print(each["key"])
 
 
@@ -123,7 +129,7 @@ def _not_restarted(agents: Agents, before: dict[str, Any]) -> str:
     deadline_s = time.monotonic() + RESTART_S
     while before["job"] is not None:
         if time.monotonic() > deadline_s:
-            return f"has no new container after {RESTART_S:.0f} s"
+            return f"no new container started within {RESTART_S:.0f} s"
         now = agents.get(_path(before["key"])).json()
         if now["job"] != before["job"]:
             return ""

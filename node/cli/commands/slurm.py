@@ -33,10 +33,11 @@ def install(folder: Path) -> None:
         foreign = [name for name in SLURM_COMMANDS if not _link(folder / name)]
     except OSError as error:
         raise CommandError(f"{error.filename or folder}: {error.strerror}") from None
-    print(f"{folder} has {', '.join(name for name in SLURM_COMMANDS if name not in foreign)}")
+    print(f"Installed in {folder}: {', '.join(name for name in SLURM_COMMANDS if name not in foreign)}")
     if foreign:
         raise CommandError(
-            f"{', '.join(foreign)} in {folder} are not Fofoca's; remove them first, or use another folder"
+            f"Cannot install {', '.join(foreign)} in {folder}: other files with these names exist. "
+            "Remove them first, or use another directory."
         )
 
 

@@ -12,16 +12,18 @@ from node.cli.options import job
 
 @click.command(cls=job.JobCommand)
 @job.options
-@click.option("--test-only", is_flag=True, help="Submit nothing; say where and when it would start.")
-@click.option("--json", "as_json", is_flag=True, help='Print {"id", "home"} instead of the id alone.')
-@click.option("--every", metavar="TIMES", help="Run it again and again: 10m, day@03:00, '0 3 * * *'.")
-@click.option("--timezone", metavar="ZONE", help="Whose clock --every means: America/Sao_Paulo.  [default: yours]")
+@click.option("--test-only", is_flag=True, help="Show where and when the job would start, without submitting it.")
+@click.option("--json", "as_json", is_flag=True, help='Print {"id", "home"} instead of only the ID.')
+@click.option("--every", metavar="TIMES", help="Run the job on a schedule: 10m, day@03:00 or '0 3 * * *'.")
+@click.option(
+    "--timezone", metavar="ZONE", help="Time zone for --every, such as America/Sao_Paulo.  [default: your time zone]"
+)
 @click.option(
     "--overlap",
     type=click.Choice(["skip", "queue", "replace"]),
-    help="For a run that is due while the last still goes.",
+    help="Action to take if a run is due while the previous run is still active.",
 )
-@click.option("--missed", type=click.Choice(["last", "none"]), help="What to make up for after an outage.")
+@click.option("--missed", type=click.Choice(["last", "none"]), help="Which missed runs to start after an outage.")
 @connect.asks_node
 def submit(
     command: tuple[str, ...],
@@ -51,7 +53,7 @@ def submit(
         output.print_json(told) if as_json else print(summary(told))
         return
     if beside := next((name for name, value in times.items() if value is not None), None):
-        raise click.UsageError(f"--{beside} goes with --every")
+        raise click.UsageError(f"--{beside} requires --every.")
     if test_only:
         forecast = job_body.ask(command, given, test_only=1)
         output.print_json(forecast) if as_json else print(forecast_text(forecast))
@@ -69,6 +71,6 @@ def forecast_text(forecast: dict[str, Any]) -> str:
     if forecast["places"]:
         return "would start now on " + ", ".join(f"{node} ({count})" for node, count in forecast["places"].items())
     in_s = forecast["start_in_s"]
-    when = "no estimate tells when it would start" if in_s is None else f"not before {output.duration(in_s)} from now"
-    line = f"; {forecast['waiting']} jobs wait before it" if forecast["waiting"] else ""
+    when = "start time unknown" if in_s is None else f"would start in {output.duration(in_s)} at the earliest"
+    line = f"; {forecast['waiting']} jobs are ahead in the queue" if forecast["waiting"] else ""
     return f"{when}{line}; {forecast['summary']}"

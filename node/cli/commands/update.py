@@ -17,8 +17,10 @@ from scheduler.model.ranges import size
 @click.command()
 @click.argument("job", type=JOB_TASKS, metavar="ID[.TASKS]")
 @live_options
-@click.option("--at-once", type=click.IntRange(0), help="How many tasks of an array may run at a time; 0: any number.")
-@click.option("--no-health", is_flag=True, help="Check it no more.")
+@click.option(
+    "--at-once", type=click.IntRange(0), help="Maximum number of array tasks that run at a time. 0 means no limit."
+)
+@click.option("--no-health", is_flag=True, help="Remove the health check.")
 @output.told(lambda answer: _print_changed(answer))
 @connect.asks_node
 def update(job: JobTasks, **options: Any) -> Any:
@@ -37,7 +39,9 @@ def update(job: JobTasks, **options: Any) -> Any:
     body = body_of(options)
     job_body.refuse_empty(click.get_current_context(), options)
     if not body:
-        raise click.UsageError("nothing to change; name a limit, such as --memory 512M", click.get_current_context())
+        raise click.UsageError(
+            "Nothing to update. Specify a limit, such as --memory 512M.", click.get_current_context()
+        )
     alone = job.tasks[0][0] if size(job.tasks) == 1 else None  # as agents of the first release know it
     path = job.path if alone is None else f"/v1/jobs/{job.id}"
     with job_body.naming_options():
@@ -46,7 +50,7 @@ def update(job: JobTasks, **options: Any) -> Any:
 
 def _print_changed(answer: dict[str, Any]) -> None:
     count = answer["tasks"]
-    print(f"{answer['id']}: changed" + (f", {count} running task{'s' * (count != 1)}" if count else ""))
+    print(f"{answer['id']}: updated" + (f", {count} running task{'s' * (count != 1)}" if count else ""))
 
 
 def body_of(options: dict[str, Any]) -> dict[str, Any]:
@@ -57,6 +61,8 @@ def body_of(options: dict[str, Any]) -> dict[str, Any]:
     if options["no_health"]:
         life = body.setdefault("life", {})
         if "health" in life:
-            raise InvalidValue("no-health", "a check", "expected a check or none, not both")
+            raise InvalidValue(
+                "no-health", "a health check", "Use either --no-health or health check options, not both."
+            )
         life["health"] = None
     return body

@@ -39,7 +39,7 @@ def _note(listed: dict[str, Any]) -> str:
 
 
 @volume.command("ls", short_help="List your volumes.")
-@click.option("--owner", metavar="NAME", help="Only this user's.")
+@click.option("--owner", metavar="NAME", help="List only this user's volumes.")
 @connect.asks_node
 @output.told(output.table(
     VOLUME="name", OWNER="owner", NODE="node",
@@ -52,9 +52,9 @@ def list_volumes(owner: str | None) -> Any:
     return connect.agents().get("/v1/volumes", owner=owner).json()
 
 
-@volume.command("rm", short_help="Delete volumes with their data.")
+@volume.command("rm", short_help="Delete volumes and their data.")
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
-@click.option("--owner", metavar="NAME", help="Whose they are, where an operator deletes them.")
+@click.option("--owner", metavar="NAME", help="Owner of the volumes (operators only).")
 @click.option("--lost", is_flag=True, help="Forget volumes that are missing, or whose node is permanently gone.")
 @connect.asks_node
 def remove(names: tuple[str, ...], owner: str | None, lost: bool) -> None:
@@ -65,22 +65,27 @@ def remove(names: tuple[str, ...], owner: str | None, lost: bool) -> None:
         )
 
 
-IMAGE = click.option("--image", default="busybox", show_default=True, help="The image that opens it: any with `sleep`.")
+IMAGE = click.option(
+    "--image",
+    default="busybox",
+    show_default=True,
+    help="Image for the helper task that mounts the volume. It must contain `sleep`.",
+)
 
 
-@volume.command("export", short_help="Write a volume to standard output, as a tar.")
+@volume.command("export", short_help="Export a volume as a tar archive.")
 @click.argument("name")
 @IMAGE
 @connect.asks_node
 def export(name: str, image: str) -> None:
     """Write all that is in a volume to standard output, as a tar: `fofoca volume export data > data.tar`."""
     if name not in volume_nodes():
-        raise CommandError(f"you have no volume {name}; see `fofoca volume ls`")
+        raise CommandError(f"You have no volume named {name!r}. Run `fofoca volume ls` to list your volumes.")
     with _opened(name, image) as job:
         _copy(f"{job}:{PLACE}/.", "-")
 
 
-@volume.command("import", short_help="Fill a volume from standard input, a tar.")
+@volume.command("import", short_help="Import a tar archive into a volume.")
 @click.argument("name")
 @IMAGE
 @click.option(

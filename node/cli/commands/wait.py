@@ -27,8 +27,8 @@ UNAVAILABLE = 503
 
 @click.command()
 @click.argument("ids", nargs=-1, required=True, type=JOB_ID, metavar="ID...")
-@click.option("--timeout", metavar="TIME", help="Give up after this long: 60s, 5m. Exit code 124.")
-@click.option("--json", "as_json", is_flag=True, help="Print the jobs as JSON once all have ended.")
+@click.option("--timeout", metavar="TIME", help="Exit with code 124 after this time, such as 60s or 5m.")
+@click.option("--json", "as_json", is_flag=True, help="Print the jobs as JSON when all have finished.")
 @connect.asks_node
 def wait(ids: tuple[int, ...], timeout: str | None, as_json: bool) -> None:
     """Wait until jobs have ended. The exit code is 0 if every task succeeded, 1 if one did not, 124 on time-out."""
@@ -54,8 +54,8 @@ def _why_not(agents: Agents, job_id: int, timeout: str) -> str:
     try:
         agents.get(f"/v1/jobs/{job_id}", count=0)
     except (AgentUnreachable, ApiProblem) as error:
-        return f"nobody could say within {timeout} whether job {job_id} has ended: {error}"
-    return f"job {job_id} has not ended within {timeout}"
+        return f"Cannot determine within {timeout} whether job {job_id} has finished: {error}"
+    return f"Job {job_id} did not finish within {timeout}."
 
 
 def _check(agents: Agents, ids: tuple[int, ...]) -> None:

@@ -93,7 +93,7 @@ class _Reader:
         variables = [str(Path(path).with_name(".env"))]
         for there in dict.fromkeys(_included(path, written["include"])):
             if there in (path, *before):
-                raise CommandError(f"{path}: include: files include each other in a circle")
+                raise CommandError(f"{path}: include: The files include each other in a cycle.")
             if there in self._documents:
                 self._count(path, size_of(self._documents[there]))
             other = self.document(there, (*before, path))

@@ -111,18 +111,18 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
     """Yield the options for a local path. A small file becomes a config, and anything else is copied into a volume."""
     source, target, here = mount.source, mount.target, _local_path(mount, file)
     if source.endswith(".sock") or here.is_socket():
-        raise Wrong(f"{source} is a socket of this machine, and the service may run on any node; take it out if the "
-                     "service can do without")  # fmt: skip
+        raise Wrong(f"Cannot mount the local socket {source}, because the service can run on any node. "
+                    "Remove the mount if the service works without it.")  # fmt: skip
     if not truth_of(mount.settings.get("create_host_path", "true")) and not here.exists():
         raise Wrong(f"{source} does not exist, and bind.create_host_path is false")
     if here.is_file() and here.stat().st_size <= SECRET_BYTES_MAX:
-        file.left_out += [] if mount.read_only else [f"that {target} could be written to"]
+        file.left_out += [] if mount.read_only else [f"write access to {target}"]
         yield "config", f"{target}=@{here}"
         return
     if not file.copies_folders:
-        kind = f"a file, larger than {SECRET_BYTES_MAX >> 10} KiB," if here.is_file() else "a folder"
-        raise Wrong(f"{source} is {kind} of this machine, not of the nodes; put what is in it into the image, or "
-                     "have it copied into a volume of your own by --copy-folders")  # fmt: skip
+        kind = f"file larger than {SECRET_BYTES_MAX >> 10} KiB" if here.is_file() else "directory"
+        raise Wrong(f"Cannot mount {source}: it is a local {kind} that the nodes do not have. "
+                    "Add its contents to the image, or use --copy-folders to copy it into a volume.")  # fmt: skip
     option, name = _copy(mount, file)
     yield option, f"{name}={here}"
     if here.is_file():

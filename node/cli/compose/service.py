@@ -97,7 +97,7 @@ def read_compose(
         raise SeveralServices(_in_order(path, wanted))
     chosen = _called(name) if len(called) > 1 else next(iter(called))
     if chosen not in called:
-        raise CommandError(f"{path}: there is no service {name}; it has {', '.join(called)}")
+        raise CommandError(f"{path}: Service {name!r} not found. The file defines {', '.join(called)}.")
     service = services[called[chosen]]
     file = ComposeFile(Path(path).parent, document, services, variables, str(called[chosen]), copies_folders)
     options = _options(path, str(called[chosen]), written[called[chosen]], file)
@@ -162,10 +162,12 @@ def _asked_for(path: str, services: Table, variables: Mapping[str, str | None]) 
     profiles = {name: list_of(each.get("profiles") or []) for name, each in services.items() if isinstance(each, dict)}
     others = [name for name, each in profiles.items() if each and not asked & {"*", *each}]
     if others:
-        print(f"fofoca: {path}: not started, for nobody asks for their profiles ({PROFILES}): {', '.join(others)}",
+        print(f"fofoca: {path}: Skipping services whose profiles are not in {PROFILES}: {', '.join(others)}",
               file=sys.stderr)  # fmt: skip
     if len(others) == len(services):
-        raise CommandError(f"{path}: all services are of profiles; name some by {PROFILES}")
+        raise CommandError(
+            f"{path}: No service is enabled, because all services have profiles. Select profiles with {PROFILES}."
+        )
     wanted = {name: each for name, each in services.items() if name not in others}
     _check_dependencies(path, wanted, others)
     return wanted
@@ -178,8 +180,8 @@ def _check_dependencies(path: str, services: Table, others: list[str]) -> None:
         for needed in said:
             how = (said[needed] if isinstance(said, dict) else None) or {}
             if _called(needed) not in services and str(how.get("required")).lower() not in FALSE:
-                why = f"is of a profile that {PROFILES} does not name" if _called(needed) in others else "is not there"
-                raise CommandError(f"{path}: services.{name}.depends_on: {needed} {why}")
+                why = f"has a profile that is not in {PROFILES}" if _called(needed) in others else "is not defined"
+                raise CommandError(f"{path}: services.{name}.depends_on: Service {needed} {why}.")
 
 
 def _project(path: str, own: Any, variables: Table) -> str:
@@ -206,7 +208,7 @@ def _in_order(path: str, services: Table) -> list[str]:
     try:
         return [name for name in TopologicalSorter(before).static_order() if name in services]
     except CycleError:
-        raise CommandError(f"{path}: services depend on each other in a circle") from None
+        raise CommandError(f"{path}: The services have a circular dependency.") from None
 
 
 def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
@@ -232,10 +234,12 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
     except Wrong as error:
         raise CommandError(f"{path}: services.{name}.{place}: {error}") from None
     except (AttributeError, KeyError, TypeError, ValueError):
-        raise CommandError(f"{path}: services.{name}.{place}: is not of the form that Compose files have") from None
+        raise CommandError(
+            f"{path}: services.{name}.{place}: The value does not match the Compose file format."
+        ) from None
     if file.left_out:
         # Ofelia's and swarm-cronjob's labels say when a service runs.
-        by_clock = "; `fofoca submit --every` runs jobs by the clock" if ".schedule" in str(service) else ""
+        by_clock = " To run a job on a schedule, use `fofoca submit --every`." if ".schedule" in str(service) else ""
         print(
             f"fofoca: {path}: left out of {name}: {', '.join(dict.fromkeys(file.left_out))}{by_clock}", file=sys.stderr
         )
@@ -247,16 +251,19 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
 def _built_image(path: str, service: Table, file: ComposeFile) -> str:
     """Return what Compose calls the image that it builds for a service."""
     if not service.get("build"):
-        raise Wrong("is missing; name the one that it runs")
+        raise Wrong("The field is missing. Specify the image to run.")
     image = f"{file.variables[project.VARIABLE]}-{file.service}".lower()
-    print(f"fofoca: {path}: nothing is built here, so {file.service} runs what the cluster has as {image}: `docker "
-          f"compose build`, then `docker save {image} | fofoca image import {image} -`", file=sys.stderr)  # fmt: skip
+    print(f"fofoca: {path}: Fofoca does not build Compose images, so {file.service} uses the cluster's image {image}. "
+          f"To provide it, run `docker compose build` and then `docker save {image} | fofoca image import {image} -`.",
+          file=sys.stderr)  # fmt: skip
     return image
 
 
 def _check_entrypoint(options: Table) -> None:
     if options.get("entrypoint") == [] and not options.get("command"):
-        raise Wrong("an empty one needs a `command` beside it: the image's own belongs to its entrypoint")
+        raise Wrong(
+            "An empty entrypoint requires a `command`, because the image's default command depends on its entrypoint."
+        )
 
 
 def _field(name: str, value: Any, file: ComposeFile) -> Table:
@@ -271,7 +278,7 @@ def _field(name: str, value: Any, file: ComposeFile) -> Table:
     if value is None or name.startswith("x-") or str(value).lower() in FALSE:
         return {}
     if name not in LEFT_OUT:
-        raise Wrong("is not possible here; take it out if the service can do without")
+        raise Wrong("This field is not supported. Remove it if the service works without it.")
     file.left_out.append(name)
     return {}
 
@@ -302,7 +309,7 @@ def _words(value: Any) -> list[str]:
     try:
         return [str(each) for each in value] if isinstance(value, list) else shlex.split(str(value))
     except ValueError as error:
-        raise Wrong(f"{value!r} is not valid; expected words as a shell reads them ({error})") from None
+        raise Wrong(f"{value!r} is not valid. Use shell syntax for the arguments ({error}).") from None
 
 
 def _environment(value: Any, file: ComposeFile) -> Table:
@@ -344,13 +351,15 @@ def _published(written: Any) -> Iterator[str]:
         text, local = str(written), ""
     match = _PORT.fullmatch(text)
     if match is None:
-        raise Wrong(f"{text!r} is not valid; expected HOST:PORT, such as 8080:80")
+        raise Wrong(f"{text!r} is not valid. Use HOST:PORT, such as 8080:80.")
     address, host, host_end, first, last, protocol = match.groups()
     if address not in (None, "", "0.0.0.0", "[::]"):  # noqa: S104 - that it is everywhere is what counts
-        raise Wrong(f"{text!r} is for {address} alone; ports are published at all nodes and addresses: leave it out")
+        raise Wrong(
+            f"{text!r} binds only to {address}, but ports are published on all nodes and addresses. Remove the address."
+        )
     count = int(last or first) - int(first) + 1
     if not 1 <= count <= PORTS_MAX or (host_end and int(host_end) - int(host) + 1 != count):
-        raise Wrong(f"{text!r} is not valid; expected as many ports on both sides, {PORTS_MAX} at most")
+        raise Wrong(f"{text!r} is not valid. Both ranges must have the same number of ports, at most {PORTS_MAX}.")
     for place in range(count):
         outside = f"{int(host) + place}:" if host else ""
         yield f"{outside}{int(first) + place}{(protocol or '').replace('/tcp', '')}{local}"
@@ -364,7 +373,7 @@ def _healthcheck(value: Any, _: ComposeFile) -> Table:
     if truth_of(said.get("disable", "false")) or kind == "NONE":
         return {"no-healthcheck": True}
     if kind not in ("CMD", "CMD-SHELL"):
-        raise Wrong(f"test: {kind!r} is not valid; expected CMD, CMD-SHELL or NONE first")
+        raise Wrong(f"test: {kind!r} is not valid. The first element must be CMD, CMD-SHELL or NONE.")
     command = ["sh", "-c", *words] if kind == "CMD-SHELL" else words
     names = {"interval": "interval", "timeout": "timeout", "start_period": "start", "retries": "failures"}
     times = {f"health-{option}": said[name] for name, option in names.items() if not _is_zero(said.get(name))}
@@ -378,14 +387,14 @@ def _is_zero(time: Any) -> bool:
 def _sysctls(value: Any, file: ComposeFile) -> Table:
     """Those of the network; the others belong to the node, or only new kernels let a container change them."""
     said = [f"{name}={each}" for name, each in value.items()] if isinstance(value, dict) else list_of(value)
-    file.left_out += [f"the sysctl {each.partition('=')[0]}" for each in said if not each.startswith("net.")]
+    file.left_out += [f"sysctl {each.partition('=')[0]}" for each in said if not each.startswith("net.")]
     return {"sysctl": [each for each in said if each.startswith("net.")]}
 
 
 def _deploy(value: Any, file: ComposeFile) -> Table:
     said = table_of(value)
     if said.get("mode", "replicated") != "replicated":
-        raise Wrong(f"mode {said['mode']} is not possible here; say how many: replicas")
+        raise Wrong(f"Mode {said['mode']!r} is not supported. Set `replicas` instead.")
     placement, update = (table_of(said.get(name) or {}) for name in ("placement", "update_config"))
     rules = [_constraint(str(each)) for each in placement.get("constraints") or ()]
     spread = [str(each.get("spread")).removeprefix("node.labels.") for each in placement.get("preferences") or ()]
@@ -404,7 +413,7 @@ def _deploy(value: Any, file: ComposeFile) -> Table:
 def _constraint(text: str) -> str:
     match = _CONSTRAINT.fullmatch(text.strip())
     if match is None:
-        raise Wrong(f"{text!r} is not possible here; expected node.labels.NAME == VALUE, or node.hostname")
+        raise Wrong(f"The constraint {text!r} is not supported. Use node.labels.NAME == VALUE, or node.hostname.")
     return f"{match[1] or 'node'}{'=' if match[3] == '==' else '!='}{match[4]}"
 
 
@@ -426,7 +435,7 @@ def _resources(said: Table) -> Table:
 
 def _gpus(devices: Any) -> Table:
     if devices == "all" or any(each.get("count", "all") == "all" for each in devices):
-        raise Wrong("how many GPUs? `count: 1`, for a task has some of its own")
+        raise Wrong("Specify the number of GPUs, such as `count: 1`. Each task gets dedicated GPUs.")
     return {"extra": [f"gpu:{each['count']}" for each in devices]}
 
 
@@ -443,7 +452,7 @@ def _bound(value: Any) -> str:
 def _hostname(value: Any, file: ComposeFile) -> Table:
     """Its first label, as it can be here."""
     label, dot, _ = str(value).partition(".")
-    file.left_out += ["the domain of hostname"] if dot else []
+    file.left_out += ["the domain part of hostname"] if dot else []
     return {"hostname": label.replace("_", "-")}
 
 
@@ -478,7 +487,7 @@ def _restart(service: Table) -> list[str]:
 
 def _network_mode(value: Any, _: ComposeFile) -> Table:
     if value not in ("bridge", "default", "host", "none"):
-        raise Wrong(f"{value!r} is not possible here; expected bridge, host or none")
+        raise Wrong(f"{value!r} is not supported. Use bridge, host or none.")
     return {"network": value} if value in ("host", "none") else {}
 
 

@@ -53,7 +53,7 @@ class ComposeFile:
 
 def table_of(value: Any) -> Table:
     if not isinstance(value, dict):
-        raise Wrong(f"{value!r} is not valid; expected a table")
+        raise Wrong(f"{value!r} is not valid. The value must be a mapping.")
     return {str(key): each for key, each in value.items()}
 
 
@@ -65,7 +65,7 @@ def truth_of(value: Any) -> bool:
     """Read a truth value in any of YAML's spellings."""
     word = str(value).lower()
     if word not in (*TRUE, *FALSE):
-        raise Wrong(f"{value!r} is not valid; expected true or false")
+        raise Wrong(f"{value!r} is not valid. Use true or false.")
     return word in TRUE
 
 
@@ -117,7 +117,9 @@ def _plain(name: str, known: Mapping[str, str | None], *, blank: bool) -> str:
 @cache
 def _tell_blank(name: str) -> None:
     """Once, however many services name it."""
-    print(f"fofoca: the variable {name} is not set, here or in .env: it is left empty", file=sys.stderr)
+    print(
+        f"fofoca: The variable {name} is not set in the environment or in .env. Using an empty string.", file=sys.stderr
+    )
 
 
 def _closing(text: str, begin: int) -> int:
@@ -129,17 +131,17 @@ def _closing(text: str, begin: int) -> int:
             return brace.start()
         if depth > DEPTH_MAX:
             raise Wrong(f"variables are nested more than {DEPTH_MAX} levels deep, which is the limit")
-    raise Wrong(f"{text!r} is not valid; expected ${{NAME}}, and $$ for a plain $")
+    raise Wrong(f"{text!r} is not valid. Use ${{NAME}} for a variable, or $$ for a literal $.")
 
 
 def _in_braces(text: str, known: Mapping[str, str | None], variable: Callable[[str], str]) -> str:
     match = _IN_BRACES.fullmatch(text)
     if match is None:
-        raise Wrong(f"${{{text}}} is not valid; expected the name of a variable, and $$ for a plain $")
+        raise Wrong(f"${{{text}}} is not valid. Use a variable name, or $$ for a literal $.")
     name, how, other = match[1], match[2] or "", match[3] or ""
     is_there = bool(known.get(name)) if how.startswith(":") else known.get(name) is not None
     if not how or (is_there and not how.endswith("+")):
         return variable(name)
     if how.endswith("?"):
-        raise Wrong(f"there is no variable {name} here, nor in .env{other and f': {other}'}")
+        raise Wrong(f"The variable {name} is not set in the environment or in .env{other and f': {other}'}.")
     return _interpolated(other, known, variable) if is_there == how.endswith("+") else ""

@@ -36,7 +36,9 @@ def variables(files: Iterable[str], pairs: Iterable[str]) -> dict[str, str]:
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not name:
-            raise CommandError(f"env: {pair!r} is not valid; expected NAME=VALUE, or the NAME of a variable here")
+            raise CommandError(
+                f"env: {pair!r} is not valid. Use NAME=VALUE, or NAME to copy a variable from your environment."
+            )
         values[name] = value if equals else None
     return _with_own(values)
 
@@ -84,7 +86,7 @@ def _text(path: str) -> str:
     try:
         return read_text(path)
     except OSError as error:
-        raise CommandError(f"{path} cannot be read: {error.strerror}") from None
+        raise CommandError(f"Cannot read {path}: {error.strerror}.") from None
     except BadText as error:
         raise CommandError(f"{path}: {error}") from None
 
@@ -97,5 +99,5 @@ def _with_own(given: dict[str, str | None]) -> dict[str, str]:
     """Put in what names alone stand for, which is no part of a file or a command that others may read."""
     values = {name: os.environ.get(name) if value is None else value for name, value in given.items()}
     if missing := [name for name, value in values.items() if value is None]:
-        print(f"fofoca: left out, for they are not set here: {', '.join(missing)}", file=sys.stderr)
+        print(f"fofoca: Skipping variables that are not set in your environment: {', '.join(missing)}", file=sys.stderr)
     return {name: value for name, value in values.items() if value is not None}

@@ -45,16 +45,14 @@ def _disk(text: str) -> dict[str, Any]:
 def _huge_pages(text: str) -> dict[str, Any]:
     page, equals, amount = text.partition("=")
     if not equals:
-        raise CommandError(f"huge-pages: {text!r} is not valid; expected a page size and an amount, such as 2MB=64M")
+        raise CommandError(f"huge-pages: {text!r} is not valid. Use a page size and an amount, such as 2MB=64M.")
     return {"page": page, "bytes": size(amount, "huge-pages")}
 
 
 def _rlimit(text: str) -> dict[str, Any]:
     name, equals, values = text.partition("=")
     if not equals:
-        raise CommandError(
-            f"rlimit: {text!r} is not valid; expected NAME=SOFT or NAME=SOFT:HARD, such as nofile=1024:4096"
-        )
+        raise CommandError(f"rlimit: {text!r} is not valid. Use NAME=SOFT or NAME=SOFT:HARD, such as nofile=1024:4096.")
     soft, hard = parse_bounds(name, values, f"rlimit {name}")
     return {"name": name, "soft": soft, "hard": hard}
 
@@ -67,7 +65,7 @@ def published(text: str) -> dict[str, Any]:
     good = port.isascii() and port.isdigit() and (host.isascii() and host.isdigit() if colon else not host)
     if not good or protocol not in ("", "tcp", "udp") or (place.endswith("/")):
         expected = "[HOST:]PORT[/tcp or /udp][:local], such as 8080:80"
-        raise CommandError(f"publish: {text!r} is not valid; expected {expected}")
+        raise CommandError(f"publish: {text!r} is not valid. Use {expected}.")
     fields: dict[str, Any] = {"port": int(port)}
     if host:
         fields["host_port"] = int(host)
@@ -86,20 +84,20 @@ def _words(text: str, name: str) -> list[str]:
     try:
         return shlex.split(text)
     except ValueError as error:
-        raise InvalidValue(name, text, f"expected words as a shell reads them ({error})") from None
+        raise InvalidValue(name, text, f"Use shell syntax for the arguments ({error}).") from None
 
 
 def _http(text: str, name: str) -> dict[str, Any]:
     port, slash, path = text.partition("/")
     if not port.isdigit():
-        raise InvalidValue(name, text, "expected PORT or PORT/PATH, such as 8080/healthz")
+        raise InvalidValue(name, text, "Use PORT or PORT/PATH, such as 8080/healthz.")
     return {"port": int(port), "path": f"/{path}"} if slash else {"port": int(port)}
 
 
 def _statuses(text: str, name: str) -> dict[str, int]:
     low, _, high = text.partition("-")
     if not low.isdigit() or not (high or low).isdigit():
-        raise InvalidValue(name, text, "expected MIN-MAX, such as 200-299")
+        raise InvalidValue(name, text, "Use MIN-MAX, such as 200-299.")
     return {"status_min": int(low), "status_max": int(high or low)}
 
 
@@ -110,7 +108,7 @@ def _capability(name: str) -> str:
 
 def _error_file(text: str, name: str) -> str:
     if re.fullmatch(r"[A-Za-z_]\w*=[^/%]*", text, re.ASCII):  # -e is docker's word for --env
-        raise InvalidValue(name, text, f"expected a file's name; --env {text} sets a variable")
+        raise InvalidValue(name, text, f"This option (-e) sets the stderr file. To set a variable, use --env {text}.")
     return text
 
 
@@ -122,15 +120,13 @@ def _volume(text: str) -> dict[str, Any]:
     name, _, folder = words[0].partition("/")
     if not name:
         raise CommandError(
-            f"volume: {text!r} is not valid: a volume goes by the name that the nodes' operators gave it "
-            "(files.volumes), not by a path; expected NAME[/FOLDER]:TARGET[:ro]"
+            f"volume: {text!r} is not valid. Specify a volume by its name, not by a host path: "
+            "NAME[/FOLDER]:TARGET[:ro]. Operators define host volumes in files.volumes."
         )
     if len(words) == 3 and not folder:
         folder = words[1]
     elif len(words) != 2:
-        raise CommandError(
-            f"volume: {text!r} is not valid; expected NAME[/FOLDER]:TARGET[:ro] or NAME:FOLDER:TARGET[:ro]"
-        )
+        raise CommandError(f"volume: {text!r} is not valid. Use NAME[/FOLDER]:TARGET[:ro] or NAME:FOLDER:TARGET[:ro].")
     fields = {"name": name, "target": words[-1], "folder": folder, "read_only": read_only}
     return {key: value for key, value in fields.items() if value not in ("", False)}
 
@@ -139,7 +135,7 @@ def _tmpfs(text: str) -> dict[str, Any]:
     """`/run:16M`."""
     target, colon, size = text.rpartition(":")
     if not colon:
-        raise CommandError(f"tmpfs: {text!r} is not valid; expected TARGET:SIZE, such as /run:16M")
+        raise CommandError(f"tmpfs: {text!r} is not valid. Use TARGET:SIZE, such as /run:16M.")
     return {"target": target, "size_bytes": parse_size(size, "tmpfs")}
 
 
@@ -154,7 +150,7 @@ def _secret(text: str) -> dict[str, Any]:
     """A content is never an argument itself: everybody on the host reads those."""
     name, equals, source = text.partition("=")
     if not (name and equals and (source == "-" or source[:1] in "@$") and source):
-        raise CommandError(f"secret: {name}=... is not valid; expected NAME=@FILE, NAME='$VARIABLE' or NAME=-")
+        raise CommandError(f"secret: {name}=... is not valid. Use NAME=@FILE, NAME='$VARIABLE' or NAME=-.")
     return {"name": name, "content": base64.b64encode(_content(f"secret {name}", source)).decode()}
 
 
@@ -163,7 +159,7 @@ def _config(text: str) -> dict[str, Any]:
     target, _, source = text.partition("=")
     kind, colon, content = source.partition(":")
     if not target.startswith("/") or not (source == "-" or source[:1] in ("@", "$") or (colon and kind == "text")):
-        raise CommandError(f"config: {target}=... is not valid; expected TARGET=@FILE, such as /etc/app.toml=@app.toml")
+        raise CommandError(f"config: {target}=... is not valid. Use TARGET=@FILE, such as /etc/app.toml=@app.toml.")
     data = content.encode() if kind == "text" else _content(f"config {target}", source)
     executable = source.startswith("@") and os.access(source[1:], os.X_OK)
     return {
@@ -180,7 +176,7 @@ def _content(name: str, source: str) -> bytes:
         return sys.stdin.buffer.read(SECRET_BYTES_MAX + 1)
     if source.startswith("$"):
         if source[1:] not in os.environ:
-            raise CommandError(f"{name}: there is no variable {source[1:]}")
+            raise CommandError(f"{name}: The environment variable {source[1:]} is not set.")
         return os.environb[os.fsencode(source[1:])]
     try:
         with Path(source[1:]).open("rb") as file:

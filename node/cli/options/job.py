@@ -16,9 +16,13 @@ DASHES = "after --"
 COMMON = "Options"
 """The heading of those that most people need."""
 APART = (
-    click.option("--args", is_flag=True, help="Words after -- go to the image's own entrypoint."),
-    click.option("--export", metavar="NAMES", help="Variables of a script: ALL, NONE, A,B=1.  [default: ALL]"),
-    click.option("--strict", is_flag=True, help="Refuse the job, with exit code 2, where a warning would be told."),
+    click.option("--args", is_flag=True, help="Pass the arguments after -- to the image's entrypoint."),
+    click.option(
+        "--export",
+        metavar="NAMES",
+        help="Environment variables to pass to a script: ALL, NONE, or a list such as A,B=1.  [default: ALL]",
+    ),
+    click.option("--strict", is_flag=True, help="Treat warnings as errors: reject the job and exit with code 2."),
 )
 """What is said of the submission, and no field of the job."""
 
@@ -105,7 +109,7 @@ class JobCommand(click.Command):
             rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             if own := _WORDS_OF_OTHERS.get(error.option_name.removeprefix("--")):
-                text = f"No such option: {error.option_name}; here it is --{own}."
+                text = f"Unknown option {error.option_name}. Use --{own}."
                 raise click.NoSuchOption(error.option_name, text, ctx=ctx) from None
             raise
         before = len(given) - len(ctx.params["command"]) - 1

@@ -18,7 +18,7 @@ _OTHER = re.compile(r"[^a-z0-9_-]", re.ASCII)
 def checked_project(name: str) -> str:
     if name and _NAME.fullmatch(name) is None:
         raise CommandError(
-            f"project: {name!r} is not valid; expected small letters, digits, - and _, a letter or digit first"
+            f"project: {name!r} is not valid. Use lowercase letters, digits, - and _, starting with a letter or digit."
         )
     return name
 

@@ -48,7 +48,7 @@ def read_service_file(
     try:
         named, given, project, awaited = _read(paths, name, project, copies_folders)
     except OSError as error:
-        raise CommandError(f"{error.filename or path} cannot be read: {error.strerror}") from None
+        raise CommandError(f"Cannot read {error.filename or path}: {error.strerror}.") from None
     except BadText as error:
         raise CommandError(f"{path}: {error}") from None
     options = {
@@ -60,7 +60,7 @@ def read_service_file(
     }
     unknown = next((name for name in given if name not in options and name not in OWN), None)
     if unknown is not None:
-        raise CommandError(f"{path}: {unknown!r} is not valid; {unknown_key(unknown, [*OWN, *options])}")
+        raise CommandError(f"{path}: {unknown!r} is not valid. {unknown_key(unknown, [*OWN, *options])}")
     words = _words(path, given.pop("command", ()))
     defaults = {options[key].name or "": _value(path, key, value, options[key]) for key, value in given.items()}
     return ServiceFile(named, words, defaults, project, awaited)
@@ -72,7 +72,7 @@ def _read(paths: Sequence[str], name: str, project: str, copies_folders: bool) -
 
         return read_compose(paths, name, project, copies_folders=copies_folders)
     if len(paths) > 1:
-        raise CommandError(f"--file: {', '.join(paths)} can't be put together; of several, all are Compose files")
+        raise CommandError(f"--file: Cannot merge {', '.join(paths)}. Only Compose files can be merged.")
     (path,) = paths
     given: dict[str, Any] = {}
     for key, value in read_toml(path).items():
@@ -81,7 +81,7 @@ def _read(paths: Sequence[str], name: str, project: str, copies_folders: bool) -
         given[option] = value
     named, in_project = given.pop("name", ""), str(given.pop("project", ""))
     if not isinstance(named, str):
-        raise CommandError(f"{path}: name: {named!r} is not valid; expected a text")
+        raise CommandError(f"{path}: name: {named!r} is not valid. The value must be a string.")
     return name or named, given, project or checked_project(in_project), ""
 
 
@@ -93,7 +93,7 @@ def _words(path: str, command: Any) -> tuple[str, ...]:
             raise CommandError(f"{path}: command: {command!r} is not valid; expected shell words ({error})") from None
     if isinstance(command, list | tuple) and all(isinstance(word, str) for word in command):
         return tuple(command)
-    raise CommandError(f"{path}: command: {command!r} is not valid; expected a text or a list of texts")
+    raise CommandError(f"{path}: command: {command!r} is not valid. Use a string or a list of strings.")
 
 
 def _value(path: str, name: str, value: Any, option: click.Option) -> Any:
@@ -104,7 +104,8 @@ def _value(path: str, name: str, value: Any, option: click.Option) -> Any:
         return [_text(path, name, each) for each in (value if isinstance(value, list) else [value])]
     if isinstance(value, bool) != option.is_flag:
         raise CommandError(
-            f"{path}: {name}: {value!r} is not valid; expected {'true or false' if option.is_flag else 'one value'}"
+            f"{path}: {name}: {value!r} is not valid. Use "
+            f"{'true or false' if option.is_flag else 'a single string or number'}."
         )
     return value if option.is_flag else _text(path, name, value)
 
@@ -112,5 +113,5 @@ def _value(path: str, name: str, value: Any, option: click.Option) -> Any:
 def _text(path: str, name: str, value: Any) -> str:
     """Return a single value as it was written."""
     if isinstance(value, dict | list):
-        raise CommandError(f"{path}: {name}: {value!r} is not valid; expected one value")
+        raise CommandError(f"{path}: {name}: {value!r} is not valid. Use a single value.")
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from sim.traces.batch_trace import BatchTrace
 
 Play = Callable[..., "Schedule"]
-EXPECTED = "expected a list, as `fofoca settings show --json` prints it"
+EXPECTED = "The file must contain a JSON list, as printed by `fofoca settings show --json`."
 Settings = Sequence[tuple[str, "AnySetting"]]
 settings_option = click.option(
-    "--settings", metavar="FILE.json", help="With --policy fofoca: partitions, accounts, limits; as for `sim run`."
+    "--settings", metavar="FILE.json", help="Partitions, accounts and limits for --policy fofoca. See `fofoca sim run`."
 )
 
 
@@ -36,7 +36,7 @@ def read_settings(path: str | None, policies: Sequence[str], *, through_agents: 
     from sim.text_files import read_text
 
     if AGENTS not in policies and not through_agents:
-        raise CommandError(f"--settings: goes with --policy {AGENTS}, or with --homes and --cluster")
+        raise CommandError(f"--settings requires either --policy {AGENTS}, or --homes together with --cluster.")
     try:
         return to_settings(parse_json(read_text(path)), path)
     except BadText as error:
@@ -61,7 +61,9 @@ def to_settings(entries: object, path: str) -> Settings:
         if kind == quotas.KIND:  # no job of a trace has volumes
             continue
         if kind not in KINDS or not name:
-            raise CommandError(f"{path}: entry {len(read) + 1}: kind: {kind!r} is not valid; one of {', '.join(KINDS)}")
+            raise CommandError(
+                f"{path}: entry {len(read) + 1}: kind: {kind!r} is not valid. Use one of {', '.join(KINDS)}."
+            )
         try:
             value = setting(kind, fields)
             assert not isinstance(value, quotas.VolumeRoom)
@@ -109,7 +111,7 @@ def through_own_queue(
 
 def leave_out_refused(queue: AgentsQueue, source: BatchTrace, said: Findings) -> None:
     for why, count in queue.refusals(source.workload).items():
-        said.leave_out(f"refused by the settings: {why}", count)
+        said.leave_out(f"rejected by the settings: {why}", count)
 
 
 def _is_about_nodes(value: AnySetting) -> bool:
@@ -125,7 +127,10 @@ def without_nodes(settings: Settings, said: Findings) -> Settings:
     from scheduler.model.settings import Partition, Reservation
 
     if about := [name for name, value in settings if _is_about_nodes(value)]:
-        said.assume("settings that name nodes can't mean these: partitions have all, none is reserved", about[0])
+        said.assume(
+            "settings that name nodes do not apply, so partitions contain all nodes and reservations are ignored",
+            about[0],
+        )
     kept = ((name, value) for name, value in settings if not isinstance(value, Reservation))
     return [(name, replace(value, constraints=()) if isinstance(value, Partition) else value) for name, value in kept]
 
@@ -136,14 +141,16 @@ def usable(source: BatchTrace, settings: Settings, said: Findings, *, on_nodes: 
     from scheduler.model.settings import Preemption, PreemptMode, Reservation
 
     if any(isinstance(value, Preemption) and value.mode is PreemptMode.FREEZE for _, value in settings):
-        said.assume("nothing is preempted: what has a time limit is not frozen, and here all jobs have one")
+        said.assume(
+            "no job is preempted, because jobs with a time limit are never frozen and all jobs in a trace have one"
+        )
     if not on_nodes and (about := [name for name, value in settings if _is_about_nodes(value)]):
-        raise CommandError(f"--settings: {about[0]} is about nodes: add --cluster CLUSTER.toml")
+        raise CommandError(f"--settings: {about[0]} refers to nodes. Add --cluster CLUSTER.toml.")
     if not source.begin_unix_s and any(isinstance(value, Reservation) for _, value in settings):
-        said.assume("reservations do not count: the trace does not say when it began")
+        said.assume("reservations are ignored, because the trace has no absolute start time")
         settings = [(name, value) for name, value in settings if not isinstance(value, Reservation)]
     if settings and not source.details:
-        said.assume("the trace names no users: they are u1, u2, ... by their numbers")
+        said.assume("the trace has no user names, so users are named u1, u2, ... by their numbers")
     if on_nodes and not source.knows_memory:
-        said.assume("the trace does not say how much memory jobs had: nodes' memory does not count")
+        said.assume("the trace has no memory data, so node memory is ignored")
     return settings

@@ -27,13 +27,18 @@ def filter_option(command: Command) -> Command:
     """Which jobs of a batch trace count."""
     choice = click.Choice(["none", "strong"])
     return click.option(
-        "--filter", "strong", type=choice, default="none", show_default=True, help="Which jobs of the trace count."
+        "--filter",
+        "strong",
+        type=choice,
+        default="none",
+        show_default=True,
+        help="Job filter. strong drops SWF jobs with invalid fields and truncates run times to their limits.",
     )(command)
 
 
 def strict_option(command: Command) -> Command:
     """Whether bad lines are fatal."""
-    return click.option("--strict", is_flag=True, help="End at the first bad line instead of counting them.")(command)
+    return click.option("--strict", is_flag=True, help="Stop at the first bad line instead of skipping it.")(command)
 
 
 def tell(*files: Findings, rows: str = "rows") -> None:
@@ -54,8 +59,8 @@ def notes(*files: Findings, rows: str = "rows") -> list[str]:
         lines += [f"assumed: {said.path}: {assumption}" for assumption in said.assumed]
         lines += [f"bad line {said.path}:{line}: {why}" for line, why in said.first[:SHOWN]]
         if said.count > SHOWN:
-            lines.append(f"... {said.count} bad lines in all")
-        lines += [f"left out: {count} {rows} ({why})" for why, count in said.left_out.items()]
+            lines.append(f"... {said.count} bad lines in total")
+        lines += [f"skipped: {count} {rows} ({why})" for why, count in said.left_out.items()]
     return lines
 
 
@@ -64,7 +69,7 @@ def tell_span(said: Findings, visits: Sequence[Visit]) -> None:
     from node.cli.output import duration
 
     span = duration(visits[-1].arrive_s - visits[0].arrive_s)
-    said.assume(f"means are taken over {span}, from the first arrival to the last")
+    said.assume(f"averages cover {span}, from the first arrival to the last")
 
 
 def document(*files: Findings) -> dict[str, Any]:

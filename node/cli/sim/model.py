@@ -10,18 +10,20 @@ import click
 from node.cli.sim.progress import check_writable, open_result
 
 
-@click.group(short_help="Draw a workload from a model.")
+@click.group(short_help="Generate a synthetic workload.")
 def model() -> None:
     """Draw batch jobs or containers from a model, as a trace. The same seed gives the same file."""
 
 
-@model.command(short_help="Batch jobs, as Lublin and Feitelson model them.")
-@click.option("-o", "--output", required=True, metavar="OUT.swf", help="Where to.")
-@click.option("--jobs", type=int, default=10_000, show_default=True, help="How many.")
-@click.option("--processors", type=int, default=256, show_default=True, help="Of the machine they are for.")
-@click.option("--load", type=float, default=0.8, show_default=True, help="Of that machine: gaps are stretched to it.")
-@click.option("--users", type=int, default=100, show_default=True, help="At most so many, few of them with many jobs.")
-@click.option("--seed", type=int, default=1, show_default=True, help="The same seed draws the same.")
+@model.command(short_help="Generate batch jobs (Lublin-Feitelson model).")
+@click.option("-o", "--output", required=True, metavar="OUT.swf", help="Output file.")
+@click.option("--jobs", type=int, default=10_000, show_default=True, help="Number of jobs.")
+@click.option("--processors", type=int, default=256, show_default=True, help="Number of processors in the cluster.")
+@click.option("--load", type=float, default=0.8, show_default=True, help="Ratio of demand to the cluster's capacity.")
+@click.option(
+    "--users", type=int, default=100, show_default=True, help="Maximum number of users. A few users submit most jobs."
+)
+@click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
 def lublin(output: str, processors: int, **options: Any) -> None:
     """Draw batch jobs: many sizes that are powers of two, run times that depend on them, a daily cycle (Lublin and
     Feitelson, JPDC 2003); users' estimates are added. Play them with `fofoca sim run OUT.swf`.
@@ -35,15 +37,15 @@ def lublin(output: str, processors: int, **options: Any) -> None:
         write_swf(out, work, processors, [None] * len(work))
 
 
-@model.command(short_help="Containers that come and go over the day.")
-@click.option("-o", "--output", required=True, metavar="OUT.csv", help="Where to.")
-@click.option("--count", type=int, default=10_000, show_default=True, help="How many.")
-@click.option("--per-second", type=float, default=1.0, show_default=True, help="How many come, on the mean.")
+@model.command(short_help="Generate containers that arrive and leave.")
+@click.option("-o", "--output", required=True, metavar="OUT.csv", help="Output file.")
+@click.option("--count", type=int, default=10_000, show_default=True, help="Number of containers.")
+@click.option("--per-second", type=float, default=1.0, show_default=True, help="Mean number of arrivals per second.")
 @click.option("--mean-stay", "mean_stay_s", type=float, default=3600.0, show_default=True, metavar="SECONDS",
-              help="How long they stay, on the mean; exponential times.")  # fmt: skip
-@click.option("--swing", "day_swing", type=float, default=0.5, show_default=True, help="How far the rate swings over "
-              "the day: 0 not at all, 1 from nothing to twice the mean.")  # fmt: skip
-@click.option("--seed", type=int, default=1, show_default=True, help="The same seed draws the same.")
+              help="Mean lifetime of a container. Lifetimes are exponentially distributed.")  # fmt: skip
+@click.option("--swing", "day_swing", type=float, default=0.5, show_default=True,
+    help="Daily variation of the arrival rate, from 0 (constant) to 1 (between zero and twice the mean).")  # fmt: skip
+@click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
 def services(output: str, **options: Any) -> None:
     """Draw containers that come as a Poisson process with a daily cycle. Play them with `fofoca sim run --cluster
     CLUSTER.toml --pods OUT.csv --arrivals trace`.

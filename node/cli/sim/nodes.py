@@ -29,7 +29,7 @@ def place_on_nodes(
     for policy in policies:
         check_policy(policy)
     if not 1 <= seeds <= SEEDS_MAX:
-        raise CommandError(f"--seeds: {seeds} is not valid; from 1 to {SEEDS_MAX}")
+        raise CommandError(f"--seeds: {seeds} is not valid. Use a value from 1 to {SEEDS_MAX}.")
     check_writable("--report", report)
     check_writable("--csv", csv)
     specs, said_nodes = _specs(nodes, cluster, strict)
@@ -80,7 +80,7 @@ def _living(
     from sim.traces.history import read_tasks
 
     if arrivals != "trace":
-        raise CommandError("--overcommit, --usage, --failures: go with --arrivals trace only")
+        raise CommandError("--overcommit, --usage and --failures require --arrivals trace.")
     visits, said = read_tasks(pods, mapping, strict)
     tell_span(said, visits)
     tell(said)
@@ -121,7 +121,7 @@ def _player(
     try:
         percent = float(arrivals)
     except ValueError:
-        raise CommandError(f"--arrivals: {arrivals!r} is not valid; a number of per cent, or trace") from None
+        raise CommandError(f"--arrivals: {arrivals!r} is not valid. Use a percentage or 'trace'.") from None
     if mapping is not None or looks_like(first_lines(pods)):
         stays, said = read_tasks(pods, mapping, strict)
         demands = [each.demand for each in stays]

@@ -32,8 +32,8 @@ DAY_S = 86_400.0
 FIGURES: dict[str, Callable[[Result], str]] = {
     "PERMITTED": lambda each: str(each.ratios),
     "USABLE CPU": lambda each: f"{each.cpu_committed:.2f}",
-    "TOO LITTLE": lambda each: f"{each.cpu_over:.3%}",
-    "NOT HAD": lambda each: f"{each.cpu_short:.3%}",
+    "OVERLOADED": lambda each: f"{each.cpu_over:.3%}",
+    "UNMET CPU": lambda each: f"{each.cpu_short:.3%}",
     "MEMORY": lambda each: f"{each.memory_committed:.2f}",
     "KILLED": lambda each: str(each.oom_kills),
     "EVICTED": lambda each: str(each.evicted),
@@ -126,7 +126,8 @@ def parse_ratios(text: str) -> list[Ratios]:
             parsed.append(check_ratios(ratios))
         except BadValue:
             raise CommandError(
-                f"--overcommit: {part!r} is not valid; {EXPECTED}; or CPU:MEMORY such as 2:1.2"
+                f"--overcommit: {part!r} is not valid. {EXPECTED} Use CPU:MEMORY, such as 2:1.2, to set them "
+                "separately."
             ) from None
     return parsed
 
@@ -140,12 +141,12 @@ def read_usage(text: str | None, seed: int, visits: Sequence[Visit] = ()) -> tup
     if text is None:
         return None, []
     if not text:
-        raise CommandError("--usage: '' is not valid; a file, a folder, trace, or a model such as mean=0.4")
+        raise CommandError("--usage: '' is not valid. Use a file, a directory, 'trace', or a model such as mean=0.4.")
     if text == TRACE and not os.path.exists(text):
         known = [visit if isinstance(visit, MeasuredVisit) else MeasuredVisit(*visit) for visit in visits]
         said = Findings("--usage trace")
         if all(visit.used == MeasuredVisit.used for visit in known):
-            said.assume("tasks use all they asked for, as no column says what they used")
+            said.assume("the trace has no usage columns, so tasks use their full requests")
         tell(said)
         return Own([visit.used for visit in known], [visit.relatives for visit in known]), [said]
     if os.path.isdir(text):

@@ -20,7 +20,7 @@ REFRESH_S = 0.1
 def check_writable(option: str, path: str | None) -> None:
     """Say now, and not after a long replay, that a result has no place to go."""
     if path is not None and (Path(path).is_dir() or not Path(path).absolute().parent.is_dir()):
-        raise CommandError(f"{option}: {path} cannot be written; name a file in a folder that exists")
+        raise CommandError(f"{option}: Cannot write {path}. Specify a file in an existing directory.")
 
 
 @contextmanager
@@ -33,7 +33,7 @@ def open_result(path: str, several: str = "") -> Iterator[Any]:
         with target.open("w", encoding="utf-8") as out:
             yield out
     except OSError as error:
-        raise CommandError(f"{target}: cannot be written: {error.strerror}") from None
+        raise CommandError(f"Cannot write {target}: {error.strerror}.") from None
 
 
 @contextmanager

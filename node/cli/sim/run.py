@@ -41,53 +41,57 @@ BOTH = ("seed", "failures")
 
 @click.command(short_help="Replay a trace under a policy.")
 @click.argument("trace", required=False, metavar="[TRACE]")
-@click.option("--processors", type=int, metavar="N", help="Size of the machine; else as the trace's header says.")
+@click.option("--processors", type=int, metavar="N", help="Number of processors.  [default: from the trace]")
 @click.option("--policy", "policies", multiple=True, metavar="NAME",
-              help="May be repeated to compare. TRACE: easy (default), fcfs, sjbf, conservative, fofoca: the "
-              "agents' own queue. --nodes: best-fit (default), spread, dot-product, packing, clustering, "
-              "fragmentation, first-fit, random.")  # fmt: skip
+              help="Scheduling policy. Repeat to compare several. For TRACE: easy (default), fcfs, sjbf, conservative, "
+                   "or fofoca (the agents' queue). For --nodes: best-fit (default), spread, dot-product, packing, "
+                   "clustering, fragmentation, first-fit, random.")  # fmt: skip
 @click.option("--clairvoyant", is_flag=True, help="Plan with the true run times instead of the users' estimates.")
 @filter_option
-@click.option("--settings", metavar="FILE.json", help="With --policy fofoca, or --homes and --cluster: partitions, "
-              "accounts, shares and limits, as `fofoca settings show --json` prints them.")  # fmt: skip
+@click.option("--settings", metavar="FILE.json",
+    help="Partitions, accounts, shares and limits, as printed by `fofoca settings show --json`. "
+         "Requires --policy fofoca, or --homes and --cluster.")  # fmt: skip
 @click.option("--homes", type=click.IntRange(1, NODE_NUMBER_MAX), metavar="N",
-              help="Play the trace through the agents' own machines, submitted to N homes in turn, instead of one "
-              "planner that knows everything.")  # fmt: skip
+              help="Simulate complete agents instead of a central planner, and submit jobs to N home nodes in "
+                   "turn.")  # fmt: skip
 @click.option("--gossip", default="1", show_default=True, metavar="SECONDS|real",
-              help="With --homes: how old what is gossiped is when it is heard; `real`: the agents' own gossip runs on "
-              "every node, which is for hours of a trace, not for years.")  # fmt: skip
+              help="With --homes: gossip delay in seconds, or `real` to run the gossip protocol on every node. "
+                   "`real` is practical for hours of a trace, not for years.")  # fmt: skip
 @click.option("--loss", default=0.0, show_default=True, type=click.FloatRange(0.0, 0.9), metavar="SHARE",
-              help="With --homes: how many messages are lost.")  # fmt: skip
+              help="With --homes: fraction of messages that are lost.")  # fmt: skip
 @click.option("--faster", default=1.0, show_default=True, type=float, metavar="N",
-              help="With --homes: the agents see the trace with its times divided by N.")  # fmt: skip
-@click.option("--nodes", metavar="NODES.csv", help="Replay on a list of nodes: sn,cpu_milli,memory_mib,gpu,model.")
+              help="With --homes: divide the trace's times by N.")  # fmt: skip
+@click.option("--nodes", metavar="NODES.csv", help="Node list with the columns sn,cpu_milli,memory_mib,gpu,model.")
 @click.option(
-    "--pods", metavar="PODS.csv", help="The pods that arrive: cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec."
+    "--pods", metavar="PODS.csv", help="Pod list with the columns cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec."
 )
-@click.option(
-    "--cluster", metavar="CLUSTER.toml", help="The nodes as node types with counts: for TRACE, or instead of --nodes."
-)
-@click.option("--mapping", metavar="MAPPING.toml", help="Which columns of a CSV (TRACE or --pods) mean what.")
+@click.option("--cluster", metavar="CLUSTER.toml", help="Node types and counts. Use with TRACE, or instead of --nodes.")
+@click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file given as TRACE or --pods.")
 @click.option("--arrivals", default="130", show_default=True, metavar="PERCENT|trace",
-              help="How much arrives and stays, in per cent of the nodes' GPUs (of their CPU where they have none); "
-              "`trace`: pods come and go at the trace's times.")  # fmt: skip
-@click.option("--overcommit", metavar="RATIO,...|auto", help="With --arrivals trace: promise this many times what "
-              "nodes have, as 1.5 or CPU:MEMORY; several are compared. auto: learnt, beside others.")  # fmt: skip
-@click.option("--usage", metavar="FILE.csv|FOLDER|trace|mean=0.4,swing=0.5", help="With --arrivals trace: what tasks "
-              "use of what they asked for, from series, PlanetLab's or Bitbrains' machines, their own columns or a "
-              "model.  [default: all of it]")  # fmt: skip
-@click.option("--days", type=click.IntRange(1, 366), default=10, show_default=True, help="With --usage FOLDER and "
-              "without --pods: keep the nodes full of such machines for so long.")  # fmt: skip
-@click.option("--failures", metavar="FILE.csv|every=30d,repair=2h", help="With TRACE or --arrivals trace: nodes "
-              "fail: those of --cluster, or n1, n2, ..., one for each processor of TRACE.")  # fmt: skip
-@click.option("--seed", type=int, default=0, show_default=True, help="Orders the arrivals; draws losses and failures.")
-@click.option("--seeds", type=int, default=1, show_default=True, metavar="N", help="Runs N seeds; shows the means.")
+              help="Total demand of pods that never leave, as a percentage of the nodes' GPUs (or CPU if they have "
+                   "none). With `trace`, pods arrive and leave at the trace's times.")  # fmt: skip
+@click.option("--overcommit", metavar="RATIO,...|auto",
+    help="With --arrivals trace: overcommit ratios to compare, such as 1.5 or CPU:MEMORY. "
+         "`auto` compares the learned ratio with other rules.")  # fmt: skip
+@click.option("--usage", metavar="FILE.csv|FOLDER|trace|mean=0.4,swing=0.5",
+    help="With --arrivals trace: actual usage of tasks, from a file of series, a directory of PlanetLab or Bitbrains "
+         "recordings, the trace's own columns, or a model.  [default: the full request]")  # fmt: skip
+@click.option("--days", type=click.IntRange(1, 366), default=10, show_default=True,
+    help="With --usage FOLDER and no --pods: number of days to keep the nodes full of recorded machines.")  # fmt: skip
+@click.option("--failures", metavar="FILE.csv|every=30d,repair=2h",
+    help="With TRACE or --arrivals trace: node failures, from a file or a rate. "
+         "Without --cluster, each processor of TRACE is a node named n1, n2, ...")  # fmt: skip
+@click.option(
+    "--seed", type=int, default=0, show_default=True, help="Random seed for arrival order, message loss and failures."
+)
+@click.option("--seeds", type=int, default=1, show_default=True, metavar="N", help="Run N seeds and show the means.")
 @strict_option
 @click.option("--json", "as_json", is_flag=True, help="Print the results as one JSON document.")
 @click.option("--schedule", metavar="OUT.swf", help="Write every job with its wait, as SWF.")
-@click.option("--csv", metavar="OUT.csv", help="Write every job with its start, end, wait and slowdown, as CSV; "
-              "with --pods every task with its node (of the first seed).")  # fmt: skip
-@click.option("--report", metavar="OUT.html", help="Write one HTML page with tables and plots; it needs nothing else.")
+@click.option("--csv", metavar="OUT.csv",
+    help="Write every job with its start, end, wait and slowdown as CSV. "
+         "With --pods, write every task of the first seed with its node.")  # fmt: skip
+@click.option("--report", metavar="OUT.html", help="Write a self-contained HTML report with tables and plots.")
 @click.pass_context
 def run(context: click.Context, /, trace: str | None, policies: tuple[str, ...], **options: Any) -> None:
     """Replay a batch trace (SWF, what sacct prints, or a CSV with a mapping; plain or gzip) on a machine of equal
@@ -103,7 +107,7 @@ def run(context: click.Context, /, trace: str | None, policies: tuple[str, ...],
 
     complete = _run(context, trace, policies, options)
     if not complete:
-        raise CommandError("interrupted; the results are those up to then", failures.INTERRUPTED)
+        raise CommandError("The replay was interrupted, so the results are partial.", failures.INTERRUPTED)
 
 
 def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], options: dict[str, Any]) -> bool:
@@ -116,29 +120,32 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
         if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
             option = "filter" if name == "strong" else name
             if name in USE_OPTIONS:
-                raise CommandError(f"--{name}: needs nodes: add --cluster CLUSTER.toml or --nodes NODES.csv")
-            raise CommandError(f"--{option}: goes with {'TRACE' if node_wise else '--nodes and --pods'} only")
+                raise CommandError(f"--{name} requires a node list. Add --cluster CLUSTER.toml or --nodes NODES.csv.")
+            raise CommandError(f"--{option} can only be used with {'TRACE' if node_wise else '--nodes and --pods'}.")
         options.pop(name)
     for name in HOMES_OPTIONS if not node_wise and options["homes"] is None else ():
         if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
-            raise CommandError(f"--{name}: goes with --homes only")
+            raise CommandError(f"--{name} can only be used with --homes.")
     if (
         not node_wise and options["homes"] is None and options["failures"] is None
         and context.get_parameter_source("seed") is click.core.ParameterSource.COMMANDLINE
     ):  # fmt: skip
-        raise CommandError("--seed: goes with --nodes and --pods, with --homes or with --failures only")
+        raise CommandError("--seed can only be used with --nodes and --pods, with --homes, or with --failures.")
     policies = tuple(dict.fromkeys(policies))
     if not node_wise:
         return _batch(trace, policies or ("easy",), cluster, **options)
     if trace is not None or (nodes is None) == (cluster is None):
-        raise CommandError("--pods: goes with one of --nodes and --cluster, and no TRACE")
+        raise CommandError("--pods requires exactly one of --nodes and --cluster, and cannot be combined with TRACE.")
     usage = options["usage"]
     if pods is None and not os.path.isdir(usage or ""):
         if usage is None:
             raise CommandError(
-                "--pods: says what arrives, and is missing; or give --usage a folder of recorded machines"
+                "There are no tasks to place. Add --pods PODS.csv, or --usage with a directory of machine recordings."
             )
-        raise CommandError(f"--usage: {usage!r} is no folder of recorded machines, and without one --pods is needed")
+        raise CommandError(
+            f"--usage: {usage!r} is not a directory of machine recordings. "
+            "Specify such a directory, or add --pods PODS.csv."
+        )
     from node.cli.sim.nodes import place_on_nodes
 
     return place_on_nodes(nodes, cluster, pods, policies or ("best-fit",), **options)
@@ -158,11 +165,11 @@ def _batch(
     from sim.traces.batch import read_batch
 
     if trace is None:
-        raise CommandError("TRACE: nothing to replay; name an SWF file")
+        raise CommandError("There is nothing to replay. Specify a TRACE, such as an SWF file.")
     for policy in policies:
         check_policy(policy)
     if homes is not None and clairvoyant:
-        raise CommandError("--clairvoyant: agents know estimates only, so it does not go with --homes")
+        raise CommandError("--clairvoyant cannot be combined with --homes, because agents only use estimates.")
     for name, path in files.items():
         check_writable(f"--{name}", path)
     shape, processors = _machine(cluster, processors)
@@ -201,11 +208,11 @@ def _machine(cluster: str | None, processors: int | None) -> tuple[Cluster | Non
     from sim.planning.cluster import read_cluster
 
     if processors is not None and processors < 1:
-        raise CommandError(f"--processors: {processors} is not valid; at least 1")
+        raise CommandError(f"--processors: {processors} is not valid. The value must be at least 1.")
     if cluster is None:
         return None, processors or 0
     if processors is not None:
-        raise CommandError("--processors: --cluster says how many there are")
+        raise CommandError("--processors cannot be combined with --cluster, which determines the number of processors.")
     shape = read_cluster(cluster)
     return shape, shape.processors
 
@@ -216,7 +223,7 @@ def _gossip_s(text: str) -> float:
     except ValueError:
         seconds = -1.0
     if not 0 <= seconds <= GOSSIP_S_MAX:
-        raise CommandError(f"--gossip: {text!r} is not valid; seconds from 0 to {GOSSIP_S_MAX:g}, or real")
+        raise CommandError(f"--gossip: {text!r} is not valid. Use 0 to {GOSSIP_S_MAX:g} seconds, or 'real'.")
     return seconds
 
 

@@ -28,17 +28,19 @@ if TYPE_CHECKING:
     from sim.traces.batch_trace import BatchTrace
 
 
-@click.command(short_help="Replay a Slurm site's weeks, with one change each.")
+@click.command(short_help="Import a Slurm site and replay its history.")
 @click.argument("conf", metavar="SLURM.CONF")
-@click.option("--sacct", "dump", metavar="DUMP", help="Some weeks of `sacct`: played as they were, and "
-              "with one change each.")  # fmt: skip
-@click.option("--assoc", metavar="FILE", help="Output of `sacctmgr --parsable2 show associations`: accounts, shares "
-              "and limits.")  # fmt: skip
+@click.option("--sacct", "dump", metavar="DUMP",
+    help="Several weeks of `sacct` output, to replay with and without changes.")  # fmt: skip
+@click.option("--assoc", metavar="FILE",
+    help="Output of `sacctmgr --parsable2 show associations`, for accounts, shares and limits.")  # fmt: skip
 @click.option("-o", "--output", metavar="FOLDER", default=".", show_default=True,
-              help="Where cluster.toml and settings.json go, for `sim run` and `settings load`.")  # fmt: skip
+              help="Directory for cluster.toml and settings.json, which `fofoca sim run` and `fofoca settings load` "
+                   "can "
+                   "read.")  # fmt: skip
 @strict_option
-@click.option("--json", "as_json", is_flag=True, help="Print the waits as JSON.")
-@click.option("--report", metavar="OUT.html", help="Write one HTML page with tables and plots.")
+@click.option("--json", "as_json", is_flag=True, help="Print the wait times as JSON.")
+@click.option("--report", metavar="OUT.html", help="Write an HTML report with tables and plots.")
 def site(
     conf: str, dump: str | None, assoc: str | None, output: str, strict: bool, as_json: bool, report: str | None
 ) -> None:
@@ -52,16 +54,16 @@ def site(
     fofoca sim site /etc/slurm/slurm.conf --sacct DUMP --report weeks.html
     """
     if report is not None and dump is None:
-        raise CommandError("--report: goes with --sacct only")
+        raise CommandError("--report can only be used with --sacct.")
     check_writable("--report", report)
     read = _read(conf, assoc)
     for each in read.not_taken:
-        print(f"not taken over: {each}", file=sys.stderr)
+        print(f"not imported: {each}", file=sys.stderr)
     settings = to_settings(read.settings, conf)
     cluster = _cluster(read)
     _write(Path(output), cluster, read.settings)
     if dump is not None and not _replay(read, cluster, settings, dump, strict, as_json=as_json, report=report):
-        raise CommandError("interrupted; the results are those up to then", failures.INTERRUPTED)
+        raise CommandError("The replay was interrupted, so the results are partial.", failures.INTERRUPTED)
 
 
 def _read(conf: str, assoc: str | None) -> SlurmSite:
@@ -85,7 +87,7 @@ def _associations(path: str) -> list[dict[str, str]]:
     from sim.text_files import Findings
 
     columns = {name: (plain_name(name),) for name in (*ASSOCIATION_NEEDS, *ASSOCIATION_MAY_HAVE)}
-    advice = "; expected what `sacctmgr --parsable2 show associations` prints"
+    advice = "; use the output of `sacctmgr --parsable2 show associations`"
     with open_table(Findings(path, strict=True), columns, ASSOCIATION_MAY_HAVE, advice=advice) as table:
         places = {name: place for name, place in table.places.items() if place >= 0}
         return table.read(lambda row: {name: row[place].strip() for name, place in places.items()})
@@ -127,10 +129,10 @@ def _write(folder: Path, cluster: Cluster, settings: list[dict[str, Any]]) -> No
         (folder / "cluster.toml").write_text(format_types(cluster.types), encoding="utf-8")
         (folder / "settings.json").write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
     except OSError as error:
-        raise CommandError(f"--output: {folder}: {error.strerror}") from None
+        raise CommandError(f"--output: Cannot write to {folder}: {error.strerror}.") from None
     if len(settings) > ENTRIES_MAX:
-        most = f"a live cluster takes {ENTRIES_MAX:,} at most"
-        print(f"settings.json has {len(settings):,} settings: {most}", file=sys.stderr)
+        most = f"a live cluster accepts at most {ENTRIES_MAX:,}"
+        print(f"settings.json has {len(settings):,} settings, but {most}", file=sys.stderr)
     counts = f"{cluster.processors} processors on {sum(each.count for each in cluster.types)} nodes"
     print(f"{folder / 'cluster.toml'}, {folder / 'settings.json'}: {counts}, {len(settings)} settings", file=sys.stderr)
 
@@ -145,10 +147,10 @@ def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict:
     if not read.counts_memory:
         source = source.without_memory()
     elif not source.knows_memory:
-        source.bad.assume("the dump has no AllocTRES: memory and GPUs do not count")
+        source.bad.assume("the dump has no AllocTRES column, so memory and GPUs are ignored")
     now, *others = changes_of(source, cluster, settings)
     leave_out_refused(queue_of(source, now), source, source.bad)
-    source.bad.assume("the nodes are empty before the first job, and nobody has used any share")
+    source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
     with watching(now.name, len(source.workload)) as watch:
         first = replay_site(source, now, watch)
     tell_span(first, source.bad)
@@ -182,7 +184,7 @@ def _tell_results(
     from sim.planning.site import AS_IT_IS, answers_of, site_report
     from sim.results.waits import rows_of
 
-    left = [f"not taken over: {each}" for each in read.not_taken] + notes(source.bad, rows="jobs")
+    left = [f"not imported: {each}" for each in read.not_taken] + notes(source.bad, rows="jobs")
     if report is not None:
         with open_result(report) as out:
             out.write(site_report(read.name, source, changes, schedules, columns, left))

@@ -34,17 +34,25 @@ AMPLE = 1000
 @click.command(short_help="Find the fewest nodes that meet a target.")
 @click.argument("trace", required=False, metavar="[TRACE]")
 @click.option("--target", "target_texts", multiple=True, required=True, metavar="FIGURE<VALUE",
-              help="A goal, such as 'p95_wait<10m' or 'refused<0.1%'; may be repeated.")  # fmt: skip
+              help="Target to meet, such as 'p95_wait<10m' or 'refused<0.1%'. Can be repeated.")  # fmt: skip
 @click.option("--node-type", "type_texts", multiple=True, metavar="NAME:KEY=VALUE,...",
-              help="A type on offer: big:cpu=64,memory=256G,price=3.2 (also gpus, model); may be repeated. "
-              "[default: nodes of one processor]")  # fmt: skip
-@click.option("--policy", default=None, metavar="NAME", help="As for `sim run`.  [default: easy, best-fit]")
+              help="Available node type, such as big:cpu=64,memory=256G,price=3.2. Other keys are gpus and model. "
+                   "Can be repeated.  [default: single-processor nodes]")  # fmt: skip
+@click.option(
+    "--policy", default=None, metavar="NAME", help="Scheduling policy. See `fofoca sim run`.  [default: easy, best-fit]"
+)
 @settings_option
-@click.option("--pods", metavar="PODS.csv", help="Tasks that come and go, instead of a batch trace.")
-@click.option("--mapping", metavar="MAPPING.toml", help="Which columns of a CSV mean what; see docs/traces.md.")
+@click.option("--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, instead of a batch trace.")
+@click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file. See docs/traces.md.")
 @click.option("--resamples", type=click.IntRange(0, RESAMPLES_MAX), default=10, show_default=True,
-              help="Inputs drawn from the trace, day by day, beside the trace itself.")  # fmt: skip
-@click.option("--confidence", type=float, default=0.9, show_default=True, help="The share of inputs that must do.")
+              help="Number of additional inputs, created by resampling the trace's days.")  # fmt: skip
+@click.option(
+    "--confidence",
+    type=float,
+    default=0.9,
+    show_default=True,
+    help="Fraction of the inputs that must meet the targets.",
+)
 @filter_option
 @strict_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
@@ -68,7 +76,7 @@ def size(
     from sim.planning.trials import BATCH_FIGURES, NODE_FIGURES
 
     if (trace is None) == (pods is None):
-        raise CommandError("TRACE or --pods: give one of them")
+        raise CommandError("Specify exactly one of TRACE and --pods.")
     figures = BATCH_FIGURES if trace is not None else NODE_FIGURES
     targets = [parse_target(text, figures) for text in target_texts]
     types, said_types = _types(type_texts, pods is not None)
@@ -84,7 +92,7 @@ def size(
     else:
         assert pods is not None
         if strong == "strong":
-            raise CommandError("--filter: goes with TRACE only")
+            raise CommandError("--filter can only be used with TRACE.")
         judge, start, said = _nodes(pods, mapping, policy or "best-fit", types, inputs, strict)
     tried: list[Trial] = []
     try:
@@ -98,7 +106,9 @@ def size(
             sizing = search(trying, types, targets, confidence, start, tried.append)
     except KeyboardInterrupt:
         _print_trials(tried, types, as_json, resamples)
-        raise CommandError("interrupted; these sizes were tried", exit_codes.INTERRUPTED) from None
+        raise CommandError(
+            "The search was interrupted. The sizes tried so far are listed above.", exit_codes.INTERRUPTED
+        ) from None
     _print(sizing, types, figures, targets, as_json, resamples, said, said_types)
 
 
@@ -107,13 +117,13 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
     from sim.text_files import Findings
 
     if not texts and needed:
-        raise CommandError("--node-type: is needed with --pods, such as big:cpu=64,memory=256G")
+        raise CommandError("--pods requires --node-type, such as --node-type big:cpu=64,memory=256G.")
     parsed = []
     for text in texts:
         try:
             parsed.append(parse_node_type(text))
         except ValueError as error:
-            raise CommandError(f"--node-type: {text!r} is not valid; {error}") from None
+            raise CommandError(f"--node-type {text!r}: {error}") from None
     said = Findings("--node-type")
     tell_doubts(parsed, said)
     tell(said)
@@ -133,7 +143,9 @@ def _batch(
     check_policy(policy)
     cores = [each.cpu_milli // 1000 for each in types]
     if not all(cores):
-        raise BadValue("node-type", types[cores.index(0)].name, "a batch job's processor is a whole core")
+        raise BadValue(
+            "node-type", types[cores.index(0)].name, "A node type for a batch trace needs at least one whole core."
+        )
     own = policy == AGENTS
     if own:
         settings = usable(source, without_nodes(settings, source.bad), source.bad, on_nodes=on_nodes)
@@ -210,13 +222,16 @@ def _print(
         return
     priced = any(each.price for each in types)
     _print_trials(sizing.trials, types, as_json, resamples)
-    price = f", {sizing.price:g} an hour" if priced else ""
+    price = f", {sizing.price:g} per hour" if priced else ""
     fleet, share = _fleet(types, sizing.best.counts), f"{sizing.best.share:.0%}"
-    print(f"\n{fleet}{price}: enough in {share} of the inputs; on the trace:")
+    print(f"\n{fleet}{price}: meets the targets for {share} of the inputs. Results on the trace:")
     output.print_table(["FIGURE", "VALUE"], [[name, f"{sizing.best.figures[name]:.6g}"] for name in figures])
     for each in sizing.missed:
         told = ", ".join(f"{target.figure} {each.figures[target.figure]:.6g}" for target in targets)
-        print(f"\nMore would miss it: {_fleet(types, each.counts)}, enough in {each.share:.0%}; on the trace {told}")
+        print(
+            f"\nA larger size misses the targets: {_fleet(types, each.counts)} meets them for {each.share:.0%} of the "
+            f"inputs. On the trace: {told}"
+        )
 
 
 def _trials(trials: Sequence[Trial]) -> list[dict[str, Any]]:
@@ -230,4 +245,4 @@ def _print_trials(trials: Sequence[Trial], types: Sequence[NodeType], as_json: b
     rows = [
         [_fleet(types, trial.counts), f"{trial.share:.0%}"] for trial in sorted(trials, key=lambda each: each.counts)
     ]
-    output.print_table(["NODES", f"MEET THE TARGETS, OF {resamples + 1} INPUTS"], rows)
+    output.print_table(["NODES", f"TARGETS MET, OF {resamples + 1} INPUTS"], rows)

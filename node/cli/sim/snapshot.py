@@ -12,8 +12,10 @@ from node.cli.exit_codes import CommandError
 from node.cli.sim import snapshot_client
 
 
-@click.command(short_help="Write a copy of the live cluster and its jobs.")
-@click.option("-o", "--output", metavar="FILE", help="Where to; FILE.toml gets the nodes alone. [default: stdout]")
+@click.command(short_help="Save a snapshot of the cluster and its jobs.")
+@click.option(
+    "-o", "--output", metavar="FILE", help="Output file. A .toml file contains only the nodes. [default: stdout]"
+)
 @connect.asks_node
 def snapshot(output: str | None) -> None:
     """Write a copy of the live cluster: nodes, settings, and every unfinished job with its tasks, for `fofoca sim
@@ -37,8 +39,8 @@ def snapshot(output: str | None) -> None:
         else:
             Path(output).write_text(text, encoding="utf-8")
     except OSError as error:
-        raise CommandError(f"--output: {output}: {error.strerror}") from None
+        raise CommandError(f"--output: Cannot write {output}: {error.strerror}.") from None
     if left_out:
-        print(f"left out, not alive: {', '.join(left_out)}", file=sys.stderr)
+        print(f"skipped nodes that are not alive: {', '.join(left_out)}", file=sys.stderr)
     elif output is not None and not output.endswith(".toml"):
         print(", ".join(f"{count} {name.replace('_', ' ')}" for name, count in copy.counts.items()), file=sys.stderr)

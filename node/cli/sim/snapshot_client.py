@@ -35,12 +35,15 @@ def copy_cluster() -> Live:
                 after = pages[-1].next
         except ApiProblem as error:
             if error.status == 403:
-                raise CommandError(f"a copy of the cluster is for operators: {error}") from None
+                raise CommandError(f"Only operators can take a snapshot of the cluster: {error}") from None
             missing.append(name)
         except ClientError:
             missing.append(name)
         if after is None:
             copies.append(joined(pages))
     if missing:
-        print(f"fofoca: no answer from {', '.join(missing)}; their jobs are not in the copy", file=sys.stderr)
+        print(
+            f"fofoca: no response from {', '.join(missing)}, so their jobs are missing from the snapshot",
+            file=sys.stderr,
+        )
     return Live(taken_unix_s=taken_unix_s, states=states, missing=tuple(missing), nodes=tuple(copies))

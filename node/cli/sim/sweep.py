@@ -26,26 +26,43 @@ SHOWN = {
 }
 
 
-@click.command(short_help="Replay a grid of settings on all cores.")
+@click.command(short_help="Replay a grid of settings in parallel.")
 @click.argument("trace", required=False, metavar="[TRACE]")
-@click.option("--out", required=True, metavar="OUT.jsonl", help="Results, one JSON object a line; gone on with.")
-@click.option("--policy", "policies", default=None, metavar="NAME,...", help="As for `sim run`.")
-@click.option("--processors", default=None, metavar="N,...", help="Machine sizes, for a batch trace.")
+@click.option(
+    "--out",
+    required=True,
+    metavar="OUT.jsonl",
+    help="Result file, with one JSON object per line. An existing file is resumed.",
+)
+@click.option(
+    "--policy", "policies", default=None, metavar="NAME,...", help="Scheduling policies. See `fofoca sim run`."
+)
+@click.option("--processors", default=None, metavar="N,...", help="Processor counts for a batch trace.")
 @click.option("--clairvoyant", type=click.Choice(["no", "yes", "both"]), default="no", show_default=True,
               help="Plan with the true run times.")  # fmt: skip
-@click.option("--cluster", metavar="CLUSTER.toml", help="The nodes; see docs/simulation.md.")
+@click.option("--cluster", metavar="CLUSTER.toml", help="Cluster file. See docs/simulation.md.")
 @settings_option
-@click.option("--pods", metavar="PODS.csv", help="Tasks that come and go on the cluster's nodes.")
-@click.option("--nodes", default="100%", show_default=True, metavar="PERCENT,...", help="How much of the cluster.")
+@click.option(
+    "--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, to place on the cluster's nodes."
+)
+@click.option(
+    "--nodes",
+    default="100%",
+    show_default=True,
+    metavar="PERCENT,...",
+    help="Cluster sizes, as percentages of --cluster.",
+)
 @click.option("--overcommit", default="1", show_default=True, metavar="RATIO,...",
-              help="Promise this many times what nodes have: 1.5, or CPU:MEMORY.")  # fmt: skip
-@click.option("--usage", metavar="FILE.csv|mean=0.4,...", help="The share of their requests that tasks use.")
-@click.option("--mapping", metavar="MAPPING.toml", help="Which columns of a CSV mean what; see docs/traces.md.")
+              help="Overcommit ratios, such as 1.5 or CPU:MEMORY.")  # fmt: skip
+@click.option("--usage", metavar="FILE.csv|mean=0.4,...", help="Actual usage of tasks, as fractions of their requests.")
+@click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file. See docs/traces.md.")
 @click.option("--resamples", type=click.IntRange(0, 1000), default=0, show_default=True,
-              help="Inputs drawn from the trace, day by day, beside the trace itself.")  # fmt: skip
+              help="Number of additional inputs, created by resampling the trace's days.")  # fmt: skip
 @filter_option
 @strict_option
-@click.option("--processes", type=click.IntRange(0, 1024), default=0, help="At once.  [default: all cores]")
+@click.option(
+    "--processes", type=click.IntRange(0, 1024), default=0, help="Number of parallel runs.  [default: all cores]"
+)
 @click.option("--json", "as_json", is_flag=True, help="Print all results as one JSON document.")
 def sweep(out: str, as_json: bool, processes: int, **options: Any) -> None:
     """Replay every combination of the given settings; a run that is in OUT already, of files with the same contents, is
@@ -68,7 +85,11 @@ def sweep(out: str, as_json: bool, processes: int, **options: Any) -> None:
     else:
         _print(kind, results)
     if not complete:
-        raise CommandError(f"interrupted; {len(results)} of {len(runs)} are in {out}", exit_codes.INTERRUPTED)
+        raise CommandError(
+            f"The sweep was interrupted. {len(results)} of {len(runs)} runs are saved in {out}. "
+            "Repeat the command to resume.",
+            exit_codes.INTERRUPTED,
+        )
 
 
 def _plan(
@@ -77,19 +98,22 @@ def _plan(
     strong: str, strict: bool, settings: str | None,
 ) -> tuple[str, list[Parameters], Work, list[str]]:  # fmt: skip
     if (trace is None) == (pods is None):
-        raise CommandError("TRACE or --pods: give one of them")
+        raise CommandError("Specify exactly one of TRACE and --pods.")
     inputs = list(range(resamples + 1))
     shares = [_number("--nodes", text.removesuffix("%")) / 100 for text in _words(nodes)]
     if trace is not None:
         if cluster is not None and processors is not None:
-            raise CommandError("--processors: --cluster says how many there are; say --nodes, such as 90%,100%")
+            raise CommandError(
+                "--processors cannot be combined with --cluster. To vary the size, use --nodes, such as --nodes "
+                "90%,100%."
+            )
         machines = _Machines(processors, cluster, shares, settings)
         truths = {"no": [False], "yes": [True], "both": [False, True]}[clairvoyant]
         return _batch(trace, mapping, _words(policies or "easy"), machines, truths, inputs, strong, strict)
     if strong == "strong" or settings is not None:
-        raise CommandError(f"{'--settings' if settings else '--filter'}: goes with TRACE only")
+        raise CommandError(f"{'--settings' if settings else '--filter'} can only be used with TRACE.")
     if cluster is None:
-        raise CommandError("--cluster: is needed with --pods")
+        raise CommandError("--pods requires --cluster.")
     assert pods is not None
     return _node_wise(pods, cluster, mapping, _words(policies or "best-fit"), shares, overcommit, usage, inputs, strict)
 
@@ -130,8 +154,8 @@ def _batch(
         leave_out_refused(trials.queue(0, clusters.get(max(sizes), max(sizes))), source, source.bad)
     tell(source.bad, rows="jobs")
     if min(sizes) < trials.largest:
-        option = f"--nodes: {min(sizes)} processors are" if clusters else f"--processors: {min(sizes)} is"
-        raise CommandError(f"{option} not valid; the largest job asks for {trials.largest}")
+        option = f"--nodes: a cluster of {min(sizes)} processors is" if clusters else f"--processors: {min(sizes)} is"
+        raise CommandError(f"{option} not valid. The largest job requests {trials.largest}.")
 
     def work(run: Parameters) -> Mapping[str, Any]:
         size: int = run["processors"]
@@ -188,14 +212,14 @@ def _number(option: str, text: str) -> float:
     except ValueError:
         value = 0.0
     if not 0 < value <= 1e9:
-        raise CommandError(f"{option}: {text!r} is not valid; numbers above 0, with commas between")
+        raise CommandError(f"{option}: {text!r} is not valid. Use comma-separated numbers greater than 0.")
     return value
 
 
 def _whole(option: str, text: str) -> int:
     value = _number(option, text)
     if value != int(value):
-        raise CommandError(f"{option}: {text!r} is not valid; whole numbers above 0, with commas between")
+        raise CommandError(f"{option}: {text!r} is not valid. Use comma-separated integers greater than 0.")
     return int(value)
 
 
@@ -213,7 +237,7 @@ def _sweep(out: str, runs: list[Parameters], work: Work, processes: int) -> bool
                 write_result(file, run, figures)
                 told()
     except OSError as error:
-        raise CommandError(f"--out: {out}: cannot be written: {error.strerror}") from None
+        raise CommandError(f"--out: Cannot write {out}: {error.strerror}.") from None
     except KeyboardInterrupt:
         return False
     return True

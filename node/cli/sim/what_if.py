@@ -28,22 +28,26 @@ SHOWN_MAX = 50
 SOON_S = 10.0
 
 
-@click.command("what-if", short_help="Say what a change to the live cluster would bring.")
-@click.option("--snapshot", "file", metavar="FILE.json", help="Start from this copy. [default: a fresh one]")
+@click.command("what-if", short_help="Forecast the effect of a change to the cluster.")
+@click.option("--snapshot", "file", metavar="FILE.json", help="Snapshot to start from. [default: take a new one]")
 @click.option("--drain", "drains", multiple=True, metavar="NODE[:TIME]",
-              help="Drain a node: services go now, batch tasks after TIME, or end by themselves.")  # fmt: skip
-@click.option("--remove", "removed", multiple=True, metavar="NODE", help="Lose a node with its tasks.")
-@click.option("--add", "added", multiple=True, metavar="COUNTxTYPE",
-              help="Add nodes: 4xbig of a --node-type or of a --cluster's, or 4xn3 for more like node n3.")  # fmt: skip
+              help="Drain a node. Services move immediately. Batch tasks are stopped after TIME, or else run to "
+                   "completion.")  # fmt: skip
 @click.option(
-    "--node-type", "types", multiple=True, metavar="NAME:cpu=64,memory=256G", help="A type that --add may name."
+    "--remove", "removed", multiple=True, metavar="NODE", help="Remove a node together with its running tasks."
 )
-@click.option("--cluster", metavar="CLUSTER.toml", help="A cluster file whose types --add may name.")
-@click.option("--ratio", "ratios", multiple=True, metavar="cpu=1.5|memory=2", help="Permit so much overcommit.")
-@click.option("--job", "job_files", multiple=True, metavar="FILE", help="Submit these jobs too: as POST /v1/jobs has "
-              "them, one or a list, JSON.")  # fmt: skip
-@click.option("--owner", default="what-if", show_default=True, metavar="USER", help="Whose the jobs of --job are.")
-@click.option("--horizon", default="7d", show_default=True, metavar="TIME", help="Look so far ahead at most.")
+@click.option("--add", "added", multiple=True, metavar="COUNTxTYPE",
+              help="Add nodes, such as 4xbig for a type from --node-type or --cluster, or 4xn3 for copies of "
+                   "node n3.")  # fmt: skip
+@click.option(
+    "--node-type", "types", multiple=True, metavar="NAME:cpu=64,memory=256G", help="Define a node type for --add."
+)
+@click.option("--cluster", metavar="CLUSTER.toml", help="Cluster file that defines node types for --add.")
+@click.option("--ratio", "ratios", multiple=True, metavar="cpu=1.5|memory=2", help="Set an overcommit ratio.")
+@click.option("--job", "job_files", multiple=True, metavar="FILE",
+    help="Also submit the jobs in FILE: one job or a list, in the JSON format of POST /v1/jobs.")  # fmt: skip
+@click.option("--owner", default="what-if", show_default=True, metavar="USER", help="Owner of the jobs in --job.")
+@click.option("--horizon", default="7d", show_default=True, metavar="TIME", help="Maximum time to simulate.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.asks_node
 def what_if(
@@ -63,7 +67,7 @@ def what_if(
     from sim.planning.live_snapshot import read_live
 
     if types and not added:
-        raise CommandError("--node-type: is what --add may name; there is no --add")
+        raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
     named = {each.name: each for each in map(_node_type, types)}
     copy = read_live(file) if file else snapshot_client.copy_cluster()
     by_resource = _ratios(ratios)
@@ -84,13 +88,16 @@ def what_if(
         comparison = machine.what_if(copy, changes, horizon_s, lambda now_s, _end_s: watch(round(now_s), now_s))
     assumed = list(machine.assumed(copy, changes))
     for text in assumed:
-        print(f"assumed: {text}" + ("; say --owner" if text.startswith("the new jobs") else ""), file=sys.stderr)
+        print(
+            f"assumed: {text}" + ("; set --owner to change this" if text.startswith("the new jobs") else ""),
+            file=sys.stderr,
+        )
     if as_json:
         output.print_json({**document(copy, comparison), "assumed": assumed, "horizon_s": horizon_s})
     else:
         _print(copy, comparison, horizon_s)
     if not (comparison.now.complete and comparison.then.complete):
-        raise CommandError("interrupted; the results are those up to then", INTERRUPTED)
+        raise CommandError("The simulation was interrupted, so the results are partial.", INTERRUPTED)
 
 
 # --- options
@@ -105,7 +112,7 @@ def _ratios(texts: tuple[str, ...]) -> dict[str, float]:
         except ValueError:
             by_resource[name] = -1.0
         if name not in ("cpu", "memory") or by_resource[name] <= 0:
-            raise CommandError(f"--ratio: {text!r} is not valid; cpu=NUMBER or memory=NUMBER, such as memory=2")
+            raise CommandError(f"--ratio: {text!r} is not valid. Use cpu=NUMBER or memory=NUMBER, such as memory=2.")
     return by_resource
 
 
@@ -115,13 +122,15 @@ def _addition(text: str, copy: Live, cluster: str | None, named: dict[str, NodeT
 
     match = _ADD.fullmatch(text)
     if match is None:
-        raise CommandError(f"--add: {text!r} is not valid; COUNTxTYPE, such as 4xbig")
+        raise CommandError(f"--add: {text!r} is not valid. Use COUNTxTYPE, such as 4xbig.")
     known: dict[str, NodeType] = {each.name: each for each in map(_like, copy.nodes)}
     known |= {each.name: each for each in read_cluster(cluster).types} if cluster else {}
     known |= named
     if match[2] not in known:
-        there = f"one of {', '.join(sorted(known)[:20])}, or say" if known else "say"
-        raise CommandError(f"--add: no type {match[2]}; {there} what it is: --node-type {match[2]}:cpu=64,memory=256G")
+        there = f"Use one of {', '.join(sorted(known)[:20])}, or define" if known else "Define"
+        raise CommandError(
+            f"--add: Unknown node type {match[2]!r}. {there} it with --node-type {match[2]}:cpu=64,memory=256G."
+        )
     return Addition(int(match[1]), known[match[2]])
 
 
@@ -140,7 +149,7 @@ def _node_type(text: str) -> NodeType:
     try:
         parsed = parse_node_type(text)
     except ValueError as error:
-        raise CommandError(f"--node-type: {text!r}: {error}") from None
+        raise CommandError(f"--node-type {text!r}: {error}") from None
     tell_doubts([parsed], said)
     tell(said)
     return parsed
@@ -156,7 +165,7 @@ def _jobs(path: str) -> list[JobSpec]:
         check_json_depth(text)
         submission = read_submission(text.encode())
     except OSError as error:
-        raise CommandError(f"--job: {path}: {(error.strerror or str(error)).lower()}") from None
+        raise CommandError(f"--job: Cannot read {path}: {error.strerror or str(error)}.") from None
     except (BadText, InvalidValue) as error:
         raise CommandError(f"--job: {path}: {error}") from None
     return submission if isinstance(submission, list) else [submission]
@@ -199,19 +208,19 @@ def _print(copy: Live, comparison: Comparison, horizon_s: float) -> None:
 def _print_moved(then: Future, horizon_s: float) -> None:
     stranded = [each for each in then.moved if not each.now]
     if then.moved:
-        print(f"\n{len(then.moved)} running tasks have to go; {len(stranded)} of them find no place again")
+        print(f"\n{len(then.moved)} running tasks are displaced, and {len(stranded)} of them are not rescheduled:")
         rows = [
             [each.task, each.name, each.owner, each.was, each.now or "-",
              _when(each.in_s) if each.now else "lost" if each.lost else _not_started(then, horizon_s)]
             for each in sorted(then.moved, key=lambda each: bool(each.now))
         ]  # fmt: skip
-        _table(["TASK", "NAME", "OWNER", "WAS ON", "THEN ON", "STARTS ANEW"], rows)
+        _table(["TASK", "NAME", "OWNER", "OLD NODE", "NEW NODE", "RESTARTS"], rows)
 
 
 def _print_waits(comparison: Comparison, horizon_s: float) -> None:
     before = {each.job: each for each in comparison.now.waits}
     if comparison.then.waits:
-        print("\nWaiting jobs start (first task - last task):")
+        print("\nStart times of pending jobs (first task - last task):")
         rows = [
             [
                 each.job,
@@ -243,7 +252,7 @@ def _print_loads(comparison: Comparison) -> None:
     now = {each.node: each for each in comparison.now.loads}
     then = {each.node: each for each in comparison.then.loads}
     span = output.duration(comparison.then.until_s)
-    print(f"\nCommitted, of what nodes let tasks have (now -> then; settled, and mean over {span}):")
+    print(f"\nCommitted share of allocatable resources (now -> then; after settling, and mean over {span}):")
     fields = ("cpu", "cpu_mean", "memory", "memory_mean", "tasks")
     rows = [
         [name, *(_change(now.get(name), then.get(name), field) for field in fields)]
@@ -288,4 +297,4 @@ def _span(wait: Wait, future: Future, horizon_s: float) -> str:
 def _when(in_s: float | None) -> str:
     if in_s is None:
         return "never"
-    return "at once" if in_s < SOON_S else f"in {output.duration(in_s)}"
+    return "immediately" if in_s < SOON_S else f"in {output.duration(in_s)}"

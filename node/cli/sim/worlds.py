@@ -12,20 +12,40 @@ from node.cli.exit_codes import INTERRUPTED, TASK_FAILED, CommandError
 from node.cli.progress import replace_line
 
 
-@click.command(short_help="Try gossip on many nodes.")
-@click.option("--nodes", type=int, default=100, show_default=True, help="How many nodes, 2 to 5000.")
-@click.option("--seed", type=int, default=1, show_default=True, help="Everything random comes from it.")
-@click.option("--duration", "duration_s", type=float, default=120.0, show_default=True, help="Virtual seconds.")
-@click.option("--loss", type=click.FloatRange(0, 1), default=0.0, show_default=True, help="Share of packets lost.")
-@click.option("--delay-ms", type=click.FloatRange(0), default=1.0, show_default=True, help="Largest delay of a packet.")
-@click.option("--updates", type=click.IntRange(0), default=20, show_default=True, help="State changes.")
-@click.option("--agents-killed", type=click.IntRange(0), default=4, show_default=True, help="Agents that die alone.")
-@click.option("--hosts-crashed", type=click.IntRange(0), default=4, show_default=True, help="Hosts that fall silent.")
-@click.option("--starved", type=click.IntRange(0), default=0, show_default=True, help="Nodes that get no CPU at times.")
+@click.command(short_help="Simulate gossip in a large cluster.")
+@click.option("--nodes", type=int, default=100, show_default=True, help="Number of nodes, from 2 to 5000.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
+@click.option(
+    "--duration", "duration_s", type=float, default=120.0, show_default=True, help="Duration in virtual seconds."
+)
+@click.option(
+    "--loss", type=click.FloatRange(0, 1), default=0.0, show_default=True, help="Fraction of packets that are lost."
+)
+@click.option(
+    "--delay-ms", type=click.FloatRange(0), default=1.0, show_default=True, help="Maximum packet delay in milliseconds."
+)
+@click.option(
+    "--updates", type=click.IntRange(0), default=20, show_default=True, help="Number of state updates to gossip."
+)
+@click.option(
+    "--agents-killed",
+    type=click.IntRange(0),
+    default=4,
+    show_default=True,
+    help="Number of agents to kill while their hosts stay up.",
+)
+@click.option("--hosts-crashed", type=click.IntRange(0), default=4, show_default=True, help="Number of hosts to crash.")
+@click.option(
+    "--starved",
+    type=click.IntRange(0),
+    default=0,
+    show_default=True,
+    help="Number of nodes that are periodically starved of CPU.",
+)
 @click.option("--partition", "partition_s", type=click.FloatRange(0), default=0.0, show_default=True,
-              help="Cut the cluster in halves for so many seconds first.")  # fmt: skip
+              help="First split the cluster in half for this many seconds.")  # fmt: skip
 @click.option("--rules", type=click.Choice(["fofoca", "memberlist"]), default="fofoca", show_default=True,
-              help="Our timing, or memberlist's defaults for a local network.")  # fmt: skip
+              help="Use Fofoca's timing, or memberlist's LAN defaults.")  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def gossip(nodes: int, seed: int, delay_ms: float, as_json: bool, **script: Any) -> None:
     """Run gossip on many nodes, and say how fast news and failures are known, which nodes were wrongly declared dead,
@@ -43,15 +63,17 @@ def gossip(nodes: int, seed: int, delay_ms: float, as_json: bool, **script: Any)
         print(format_report(report))
 
 
-@click.command(short_help="Try the whole scheduler under faults.")
-@click.option("--nodes", type=click.IntRange(1, 1000), help="How many nodes. [default: drawn from the seed]")
-@click.option("--homes", type=click.IntRange(1, 1000), help="How many of them take jobs. [default: drawn]")
-@click.option("--jobs", type=click.IntRange(1, 100_000), help="How many jobs. [default: drawn]")
-@click.option("--seed", type=int, default=1, show_default=True, help="Everything random comes from it.")
-@click.option("--seeds", type=click.IntRange(1), default=1, show_default=True, help="Run so many seeds.")
-@click.option("--gossip", is_flag=True, help="Let real gossip tell of lost nodes, not a model of it.")
+@click.command(short_help="Simulate the scheduler with injected faults.")
+@click.option("--nodes", type=click.IntRange(1, 1000), help="Number of nodes. [default: random]")
+@click.option("--homes", type=click.IntRange(1, 1000), help="Number of nodes that accept jobs. [default: random]")
+@click.option("--jobs", type=click.IntRange(1, 100_000), help="Number of jobs. [default: random]")
+@click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
+@click.option(
+    "--seeds", type=click.IntRange(1), default=1, show_default=True, help="Number of consecutive seeds to run."
+)
+@click.option("--gossip", is_flag=True, help="Detect failures with real gossip instead of a simplified model.")
 @click.option("--trace", is_flag=True, help="Print every event.")
-@click.option("--shrink", "shrinks", is_flag=True, help="Cut a broken seed down to few steps, and tell them.")
+@click.option("--shrink", "shrinks", is_flag=True, help="Reduce a failing seed to a few steps and print them.")
 def world(
     nodes: int | None, homes: int | None, jobs: int | None, seed: int, seeds: int, gossip: bool, trace: bool,
     shrinks: bool,
@@ -63,7 +85,7 @@ def world(
     from sim.faults.world import format_world, run_world
 
     if nodes is not None and homes is not None and homes > nodes:
-        raise CommandError(f"--homes: {homes} is not valid; at most the {nodes} nodes")
+        raise CommandError(f"--homes: {homes} is not valid. The value must not exceed --nodes ({nodes}).")
     tried = broken = 0
     try:
         for each in range(seed, seed + seeds):
@@ -78,7 +100,7 @@ def world(
                     print(format_shrunk(shrink(result)), flush=True)
     except KeyboardInterrupt:
         _tell(tried, seed, broken)
-        raise CommandError(f"interrupted; {tried} of {seeds} seeds were tried", INTERRUPTED) from None
+        raise CommandError(f"The simulation was interrupted after {tried} of {seeds} seeds.", INTERRUPTED) from None
     if seeds > 1:
         _tell(tried, seed, broken)
     if broken:
@@ -88,4 +110,4 @@ def world(
 def _tell(tried: int, seed: int, broken: int) -> None:
     if sys.stderr.isatty():
         replace_line("")
-    print(f"{tried} seeds from {seed} on: {broken or 'none'} broke a promise", flush=True)
+    print(f"{tried} seeds starting at {seed}: {broken or 'none'} violated a guarantee", flush=True)

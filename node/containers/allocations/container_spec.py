@@ -35,8 +35,8 @@ UNBOUND = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default
 """Open MPI binds tasks to a node's first cores, those of every job to the same ones, unless told otherwise."""
 
 ALLOCATION = "allocation"
-LEASE_PASSED = "its lease passed without an answer from its home"
-NO_MEMORY = "killed when its node had no memory left, though it had no more than it asked for"
+LEASE_PASSED = "its lease expired without a response from its home node"
+NO_MEMORY = "killed because its node ran out of memory, although it used no more than it requested"
 
 
 class NoCommand(ImageError):
@@ -169,10 +169,12 @@ def _argv(allocation: Allocation, image: ImageStack | None) -> tuple[str, ...]:
     if spec.argv:
         return spec.argv
     if image is None:
-        raise NoCommand("the job names no command, and this node runs plain processes, which know no image's")
+        raise NoCommand(
+            "the job has no command, and this node runs plain processes, so it cannot use an image's default command"
+        )
     command = image.config.entrypoint + spec.arguments if spec.arguments else image.config.command
     if not command:
-        raise NoCommand(f"the job names no command, and the image {spec.image} has none of its own")
+        raise NoCommand(f"the job has no command, and image {spec.image} has no default command")
     return command
 
 

@@ -58,8 +58,10 @@ class Freezer:
         async with self._locks.acquire(container):
             job = self._preempted.get(AllocationId.parse(container))
             if job is not None:
-                whom = f"for job {job} by preemption" if job != OWN_NEED else "by its node, which has too little"
-                raise CallerError(f"{container} was frozen {whom}, and goes on by itself when its CPU is free")
+                whom = f"to preempt it for job {job}" if job != OWN_NEED else "because its node is low on resources"
+                raise CallerError(
+                    f"Container {container} was frozen {whom}. It resumes automatically when its CPU is free."
+                )
             try:
                 await (self._runtime.freeze(container) if frozen else self._runtime.thaw(container))
             except UnknownContainerError as error:
@@ -81,9 +83,9 @@ class Freezer:
         async with self._locks.acquire(name):
             why = await self._why_not(name, action)
             if why:
-                log.warning("can't be frozen by preemption", container=name, job=action.job, why=why)
+                log.warning("cannot freeze a container for preemption", container=name, job=action.job, why=why)
             else:
-                log.info("frozen by preemption", container=name, job=action.job)
+                log.info("frozen for preemption", container=name, job=action.job)
                 self._frozen(name, True)
         self._post(ContainerFrozen(action.id, why))
 
@@ -108,9 +110,9 @@ class Freezer:
                     await self._runtime.thaw(name)
                     break
                 except _TROUBLE as error:
-                    log.warning("can't be thawed, and is tried again", container=name, why=str(error))
+                    log.warning("cannot thaw a container, retrying", container=name, why=str(error))
                     await trio.sleep(THAW_RETRY_S)
             self._preempted.pop(id, None)
             self._frozen(name, False)
-        log.info("goes on after preemption", container=name)
+        log.info("resumed after preemption", container=name)
         self._post(ContainerThawed(id))

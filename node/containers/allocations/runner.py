@@ -127,7 +127,7 @@ class AllocationRunner:
             if container.name in wanted:
                 self._recovered[wanted[container.name].id] = container
             else:
-                log.info("removing a container that belongs to no allocation", container=container.name)
+                log.info("removing a container that has no allocation", container=container.name)
                 self._remove_soon(container.name)
         if self._services.network is not None:
             self._services.network.recover(wanted.keys() | self._removing)
@@ -161,7 +161,7 @@ class AllocationRunner:
         """Set up and start the container in the background. A second call for the same id renews its lease at most."""
         live = self._begin(allocation)
         if live is None:
-            log.info("not started again, for it has ended", allocation=str(allocation.id))
+            log.info("not restarting an allocation that has exited", allocation=str(allocation.id))
             return
         if lease_until_s is not None:
             self.renew(allocation.id, lease_until_s)
@@ -188,7 +188,7 @@ class AllocationRunner:
         try:
             await self._lease(live)
         except (UnknownContainerError, OSError) as error:
-            log.warning("a lease can't be renewed", allocation=str(live.allocation.id), why=str(error))
+            log.warning("cannot renew a lease", allocation=str(live.allocation.id), why=str(error))
 
     async def _lease(self, live: _Live) -> None:
         """Tell the supervisor; if this process was paused meanwhile, tell it again with what is left. Raises OSError:
@@ -203,7 +203,7 @@ class AllocationRunner:
         live = self._live.get(id)
         log.info("stopping", allocation=str(id), why=why)
         if live is None:
-            self._tell_end(id, Result(error="no container of this allocation is on the node"))
+            self._tell_end(id, Result(error="the node has no container for this allocation"))
             return
         live.stop_grace_s = grace_s
         live.fetching.cancel()
@@ -229,8 +229,8 @@ class AllocationRunner:
         except EXPECTED as error:
             ended = Result(error=str(getattr(error, "reason", error)), unfit=is_nodes_fault(error))
         except Exception as bug:
-            log.exception("a container was lost to an error of this agent", allocation=str(id))
-            ended = Result(error=f"an error of this node's agent ({type(bug).__name__}); its log has more")
+            log.exception("a container failed with an internal error", allocation=str(id))
+            ended = Result(error=f"internal error in the node's agent ({type(bug).__name__}, see its log)")
         await live.ordered.wait()
         if not ended.success and live.stop_grace_s is None:
             ended = msgspec.structs.replace(ended, last_lines=self._last_lines(str(id)))
@@ -245,7 +245,7 @@ class AllocationRunner:
         await self._services.limiter.ended(str(id))
         await self._services.devices.give_back(str(id))
         if ended.error:
-            log.warning("not run", allocation=str(id), why=ended.error)
+            log.warning("cannot run an allocation", allocation=str(id), why=ended.error)
         self._post(ContainerEnded(id, ended))
 
     def _last_lines(self, name: str) -> str:
@@ -274,7 +274,7 @@ class AllocationRunner:
             return
         await self._services.limiter.started(container.spec, allocation.spec.limits)
         if why := await self._change(allocation):
-            log.warning("a container keeps other limits than its job has", container=container.name, why=why)
+            log.warning("cannot apply a job's limits to its container", container=container.name, why=why)
 
     def change(self, allocation: Allocation, revision: int) -> None:
         """Give a running container its changed job's limits, in the background; ContainerUpdated tells how it went."""
@@ -299,7 +299,7 @@ class AllocationRunner:
         """Return what is wrong, if anything; then the former limits hold."""
         services, now = self._services, self._services.limiter.spec(str(allocation.id))
         if now is None:
-            return "it does not run (any more)"
+            return "it is not running"
         usual = usual_limits(allocation.spec, services.settings, services.offered)
         try:
             spec = replace(now, labels=labels_of(allocation), time_limit_s=allocation.spec.time_limit_s, **usual)
@@ -307,8 +307,8 @@ class AllocationRunner:
         except EXPECTED as error:
             return str(getattr(error, "reason", error))
         except Exception as bug:
-            log.exception("limits could not be changed", allocation=str(allocation.id))
-            return f"an error of this node's agent ({type(bug).__name__}); its log has more"
+            log.exception("cannot change a container's limits", allocation=str(allocation.id))
+            return f"internal error in the node's agent ({type(bug).__name__}, see its log)"
         return ""
 
     async def _watch(self, live: _Live, container: Recovered | None) -> Exit:
@@ -352,22 +352,22 @@ class AllocationRunner:
                 else:
                     await self._health.watch(id, asked, addresses[0] if addresses else LOOPBACK)
         except Exception as bug:
-            log.exception("the health of a container is not checked any more", allocation=str(id), why=str(bug))
+            log.exception("health checks stopped after an internal error", allocation=str(id), why=str(bug))
 
     async def _stop(self, name: str, grace_s: float) -> None:
         try:
             await self._services.runtime.stop(name, grace_s)
         except UnknownContainerError:
-            log.debug("gone before it was stopped", container=name)
+            log.debug("a container exited before it was stopped", container=name)
         except Exception as error:  # Its home asks again until it has ended.
-            log.exception("can't be stopped", container=name, why=str(error))
+            log.exception("cannot stop a container", container=name, why=str(error))
 
     async def _set_up(self, live: _Live) -> None:
         services = self._services
         image = await self._image(live)
         async with self._starting:
             if live.stop_grace_s is not None:
-                raise NodeError("stopped before it was started")
+                raise NodeError("stopped before it started")
             spec = await self._spec(live.allocation, image)
             owner_mark = await services.ranges.base(live.allocation.owner)
             job = live.allocation.spec
@@ -423,14 +423,14 @@ class AllocationRunner:
                 await live.ordered.wait()
                 limit.deadline = trio.current_time() + timeout_s
             if live.stop_grace_s is not None:
-                raise NodeError("stopped before it was started")
+                raise NodeError("stopped before it started")
             if live.allocation.spec.attached:
                 self.logs.await_owner(live.allocation.id)
             await self._lease(live)
             await runtime.start(spec)
             return
         await runtime.remove(spec.name)  # or it might still start when the scheduler has given it up
-        raise NodeError(f"its set-up took longer than {timeout_s:g} s (runtime.start_timeout_s)")
+        raise NodeError(f"its setup took longer than {timeout_s:g} s (runtime.start_timeout_s)")
 
     async def _image(self, live: _Live) -> ImageStack | None:
         """Return the job's images, fetched if need be and held; None if the wait for them was cut short."""
@@ -498,7 +498,7 @@ class AllocationRunner:
         try:
             await self._services.runtime.remove(name)
         except Exception as error:
-            log.exception("can't be removed, and is tried again", container=name, why=str(error))
+            log.exception("cannot remove a container, retrying", container=name, why=str(error))
             return False
         return True
 
@@ -507,7 +507,7 @@ class AllocationRunner:
             if self._services.output.is_any(self._services.runtime, name):
                 await trio.to_thread.run_sync(self._services.output.adopt, self._services.runtime, name)
         except Exception as error:  # A full disk, mostly: the more reason to remove the container.
-            log.exception("a container's output is lost", container=name, why=str(error))
+            log.exception("cannot store a container's output", container=name, why=str(error))
 
 
 def _was_seen_running(container: Recovered | None) -> bool:

@@ -52,16 +52,18 @@ def read_order(body: bytes) -> BuildRequest:
     try:
         order = _decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise InvalidValue("body", body[:60].decode("utf-8", "replace"), f"expected an order: {error}") from None
+        raise InvalidValue(
+            "body", body[:60].decode("utf-8", "replace"), f"The body must be a build request: {error}."
+        ) from None
     if not _SUITE.fullmatch(order.suite):
-        raise InvalidValue("suite", order.suite[:80], "expected a release's name, such as bookworm")
+        raise InvalidValue("suite", order.suite[:80], "Use the name of a release, such as bookworm.")
     if order.variant not in VARIANTS:
-        raise InvalidValue("variant", order.variant[:80], f"expected one of {', '.join(VARIANTS)}")
+        raise InvalidValue("variant", order.variant[:80], f"Use one of {', '.join(VARIANTS)}.")
     if len(order.include) > PACKAGES_MAX:
-        raise InvalidValue("include", f"{len(order.include)} packages", f"expected at most {PACKAGES_MAX}")
+        raise InvalidValue("include", f"{len(order.include)} packages", f"Specify at most {PACKAGES_MAX} packages.")
     for package in order.include:
         if not _PACKAGE.fullmatch(package):
-            raise InvalidValue("include", package[:120], "expected names of packages, such as ca-certificates")
+            raise InvalidValue("include", package[:120], "Use package names, such as ca-certificates.")
     return order
 
 
@@ -72,7 +74,9 @@ async def build(order: BuildRequest, target: Path, scratch: Path, settings: Imag
     """
     program = shutil.which("mmdebstrap")
     if program is None:
-        raise ImageError("this node has no mmdebstrap; install the package mmdebstrap, or build on another node")
+        raise ImageError(
+            "mmdebstrap is not installed on this node. Install the mmdebstrap package, or build on another node."
+        )
     await trio.Path(scratch).mkdir(mode=0o700)
     last = _LastLines()
     command = _command(program, order, target, settings)
@@ -100,10 +104,10 @@ async def build(order: BuildRequest, target: Path, scratch: Path, settings: Imag
 
 
 async def _told(process: trio.Process, deadline: float, timeout_s: float) -> bytes:
-    assert process.stderr is not None, "asked for above"
+    assert process.stderr is not None, "the process was started with stderr=PIPE"
     with trio.move_on_at(deadline):
         return bytes(await process.stderr.receive_some(4096))
-    raise ImageError(f"mmdebstrap took longer than {timeout_s:g} s (images.build_timeout_s)")
+    raise ImageError(f"mmdebstrap timed out after {timeout_s:g} s (images.build_timeout_s).")
 
 
 class _LastLines:

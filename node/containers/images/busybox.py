@@ -36,7 +36,7 @@ def build_busybox_rootfs(dest: Path) -> None:
     try:
         dest.mkdir(parents=True)
     except FileExistsError:
-        raise HostError(f"{dest} exists already; name a new directory for the busybox image") from None
+        raise HostError(f"{dest} already exists. Choose a new directory for the busybox image.") from None
     _make_folders(dest)
     _copy_program(busybox, dest / "bin/busybox")
     for command in listed.stdout.split():
@@ -53,8 +53,8 @@ def _find_static_busybox() -> Path:
     for path in paths:
         if _is_static(path):
             return path
-    problem = f"{paths[0]} is linked dynamically" if paths else "this host has no busybox"
-    raise HostError(f"{problem}, but the built-in image needs a static one; install the package busybox-static")
+    problem = f"{paths[0]} is dynamically linked" if paths else "busybox is not installed"
+    raise HostError(f"The built-in image needs a static busybox, but {problem}. Install the busybox-static package.")
 
 
 def _is_static(path: Path) -> bool:

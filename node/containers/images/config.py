@@ -76,23 +76,32 @@ def decode(text: bytes) -> ImageConfig:
     try:
         return checked(_decode(text))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ArchiveError(f"the image's configuration in the tar is damaged: {error}") from None
+        raise ArchiveError(f"The image configuration in the tar archive is damaged: {error}.") from None
 
 
 def checked(config: ImageConfig) -> ImageConfig:
     """Return the configuration unchanged; raises ArchiveError for what no container could be given."""
     for word in config.command:
-        _require("\0" not in word and _encodable(word), "command", word, "words without NUL")
-    _require(len(config.command) <= WORDS_MAX, "command", f"{len(config.command)} words", f"at most {WORDS_MAX}")
+        _require(
+            "\0" not in word and _encodable(word), "command", word, "Arguments must be valid text without NUL bytes."
+        )
+    _require(
+        len(config.command) <= WORDS_MAX,
+        "command",
+        f"{len(config.command)} arguments",
+        f"The limit is {WORDS_MAX} arguments.",
+    )
     for name, value in config.env:
         _require(VARIABLE.fullmatch(name) and _encodable(name), "env", name, VARIABLE_EXPECTED)
-        _require("\0" not in value and _encodable(value), "env", name, "a value without NUL")
-    _require(not config.user or USER_PATTERN.fullmatch(config.user), "user", config.user, "USER or USER:GROUP")
+        _require(
+            "\0" not in value and _encodable(value), "env", name, "The value must be valid text without NUL bytes."
+        )
+    _require(not config.user or USER_PATTERN.fullmatch(config.user), "user", config.user, "Use USER or USER:GROUP.")
     good = _WORKDIR.fullmatch(config.workdir) and ".." not in config.workdir.split("/") and _encodable(config.workdir)
-    _require(not config.workdir or good, "workdir", config.workdir, "an absolute path without '..'")
+    _require(not config.workdir or good, "workdir", config.workdir, "Use an absolute path without '..'.")
     _check_health(config)
     size = len(encode(config))
-    _require(size <= CONFIG_BYTES_MAX, "size", f"{size} bytes", f"at most {CONFIG_BYTES_MAX} bytes in all")
+    _require(size <= CONFIG_BYTES_MAX, "size", f"{size} bytes", f"The limit is {CONFIG_BYTES_MAX} bytes in total.")
     return config
 
 
@@ -100,9 +109,9 @@ def _check_health(config: ImageConfig) -> None:
     try:
         if (own := config.health) is not None:
             health.check(own)
-            _require(own.command, "HEALTHCHECK", "no command", "a command")
+            _require(own.command, "HEALTHCHECK", "no command", "The health check needs a command.")
     except (msgspec.DecodeError, InvalidSpec) as error:
-        raise ArchiveError(f"the image's configuration: HEALTHCHECK: {error}") from None
+        raise ArchiveError(f"The image's HEALTHCHECK is invalid: {error}") from None
 
 
 def _encodable(text: str) -> bool:
@@ -115,4 +124,4 @@ def _encodable(text: str) -> bool:
 
 def _require(holds: object, field: str, value: str, expected: str) -> None:
     if not holds:
-        raise ArchiveError(f"the image's configuration: {field} is {value[:80]!r}; expected {expected}")
+        raise ArchiveError(f"Image configuration: {field}: {value[:80]!r} is not valid. {expected}")

@@ -64,7 +64,7 @@ def build(
     folder: Path, source: Source, pulse: Pulse, *, fetched: bool = False, pulled: tuple[str, ...] = ()
 ) -> tuple[ImageFacts, Content]:
     """Build an image in a new folder, durable but not yet under its own name; raises ArchiveError."""
-    with _explained("the image cannot be stored"):
+    with _explained("Cannot store the image"):
         folder.mkdir(mode=0o700)
         content = source(folder / "rootfs", pulse)
         facts = ImageFacts(
@@ -93,7 +93,7 @@ def publish(folder: Path, images: Path, facts: ImageFacts) -> ImageFacts:
         return known
     if final.exists():
         withdraw(final, images / "incoming")
-    with _explained("the image cannot be stored"):
+    with _explained("Cannot store the image"):
         folder.rename(final)
         sync_folder(images)
     return facts
@@ -101,7 +101,7 @@ def publish(folder: Path, images: Path, facts: ImageFacts) -> ImageFacts:
 
 def write_facts(images: Path, facts: ImageFacts) -> None:
     """Replace what is written of a stored image, durably and in one step."""
-    with _explained("what is known of the image cannot be stored"):
+    with _explained("Cannot store the image's metadata"):
         _replace(images, images / hex_of(facts.digest) / "image.json", msgspec.json.encode(facts))
 
 
@@ -130,7 +130,7 @@ def read_canonical_tar(folder: Path, facts: ImageFacts) -> CanonicalTar:
     try:
         entries = msgspec.msgpack.decode((folder / "entries.msgpack").read_bytes(), type=list[Entry])
     except (OSError, msgspec.DecodeError) as error:
-        raise ImageError(f"the stored image is damaged: {folder.name}/entries.msgpack: {error}") from error
+        raise ImageError(f"The stored image is damaged: cannot read {folder.name}/entries.msgpack: {error}.") from error
     return CanonicalTar(entries, folder / "rootfs", image_config.encode(facts.config))
 
 
@@ -141,9 +141,9 @@ def withdraw(folder: Path, incoming: Path) -> Path:
     """
     mounted = _mount_below(folder)
     if mounted is not None:
-        raise ImageInUse(f"{mounted} is a mount inside the image; unmount it first")
+        raise ImageInUse(f"Cannot remove the image: {mounted} is mounted inside it. Unmount it first.")
     doomed = incoming / f"{folder.name}.removed"
-    with _explained(f"image {folder.name} cannot be removed"):
+    with _explained(f"Cannot remove image {folder.name}"):
         folder.rename(doomed)
         sync_folder(folder.parent)
     return doomed
@@ -151,7 +151,7 @@ def withdraw(folder: Path, incoming: Path) -> Path:
 
 def write_names(images: Path, names: dict[str, str]) -> None:
     """Replace names.json, durably and in one step."""
-    with _explained("the image's name cannot be stored"):
+    with _explained("Cannot store the image's name"):
         _replace(images, images / "names.json", msgspec.json.format(msgspec.json.encode(names, order="sorted")))
 
 
@@ -171,7 +171,9 @@ def read_names(images: Path) -> dict[str, str]:
     except FileNotFoundError:
         return {}
     except (OSError, msgspec.DecodeError) as error:
-        raise ImageError(f"{images}/names.json is damaged ({error}); move it away and name the images anew") from error
+        raise ImageError(
+            f"{images}/names.json is damaged: {error}. Move the file aside and name the images again."
+        ) from error
 
 
 def hex_of(digest: str) -> str:

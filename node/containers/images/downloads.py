@@ -31,7 +31,7 @@ async def download(target: Path, stream: AsyncIterator[bytes], bytes_max: int) -
         async for chunk in stream:
             size_bytes += len(chunk)
             if size_bytes > bytes_max:
-                raise ArchiveError(f"more than {bytes_max} bytes; larger archives are not taken")
+                raise ArchiveError(f"The archive exceeds the size limit of {bytes_max} bytes.")
             await trio.to_thread.run_sync(_write, file, chunk)
     finally:
         with trio.CancelScope(shield=True):
@@ -53,7 +53,7 @@ async def download_resuming(target: Path, open_stream: OpenStream, bytes_max: in
             former, offset = offset, await trio.to_thread.run_sync(_size_bytes, target)
             attempt = attempt + 1 if offset == former else 1
             if attempt == ATTEMPTS_MAX:
-                raise FetchInterrupted(f"the transfer broke {attempt} times: {error}") from error
+                raise FetchInterrupted(f"The transfer was interrupted {attempt} times: {error}") from error
             await trio.sleep(BACKOFF_S * 2**attempt)
         else:
             return
@@ -127,7 +127,7 @@ def _write(file: BinaryIO, chunk: bytes) -> None:
         file.write(chunk)
         file.flush()
     except OSError as error:
-        raise not_stored("the archive cannot be stored", error) from error
+        raise not_stored("Cannot store the archive", error) from error
 
 
 def _size_bytes(path: Path) -> int:

@@ -26,15 +26,15 @@ class NoSpace(ArchiveError, DiskFull):
 
 def not_stored(failure: str, error: OSError) -> ArchiveError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return NoSpace(f"{failure}: no space left on the disk of this node")
-    return ArchiveError(f"{failure}: {error.strerror}")
+        return NoSpace(f"{failure}: no space left on this node's disk.")
+    return ArchiveError(f"{failure}: {error.strerror}.")
 
 
 class ImageOutOfReach(ImageError):
     """No node that can be asked at the moment has the image."""
 
     def __init__(self, image: str) -> None:
-        super().__init__(f"image {image}: no node that answers has it")
+        super().__init__(f"Image {image} is not available on any reachable node.")
         self.image = image
 
 

@@ -47,7 +47,7 @@ class UseCounts:
 
     def end(self, digest: str, user: str) -> None:
         users = self._users.get(digest, Counter())
-        assert users[user] > 0, f"{digest} is released more often than acquired"
+        assert users[user] > 0, f"{digest} was released more often than it was acquired"
         users[user] -= 1
         if not users[user]:
             del users[user]
@@ -118,8 +118,8 @@ class ImageSpace:
                 await self._remove(idle.digest)
         if not self._fits(size_bytes):
             raise NoSpace(
-                f"no room for an image of {size_bytes} bytes: {self._stored_bytes()} of {self._bytes_max} bytes"
-                " (images.disk_bytes_max) hold images that are used, or that no other node has"
+                f"Not enough space for an image of {size_bytes} bytes: {self._stored_bytes()} of {self._bytes_max} "
+                "bytes (images.disk_bytes_max) are taken by images that are in use or that no other node has."
             )
 
     def _fits(self, size_bytes: int) -> bool:

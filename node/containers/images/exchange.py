@@ -110,7 +110,7 @@ class ImageExchange:
     async def _digest_of(self, reference: str) -> str:
         if is_digest(reference):
             if self.store.resolve(reference) is None and not await self._holders(reference):
-                raise UnknownImage(reference, "no node that answers has it")
+                raise UnknownImage(reference, "No reachable node has this image.")
             return reference
         try:
             written, pinned = split_pin(reference)
@@ -148,14 +148,17 @@ class ImageExchange:
         except FetchInterrupted as error:
             if not last:
                 raise
-            log.warning("a registry does not answer, so its image is the one that is known", why=str(error))
+            log.warning("registry is unreachable, using the last known image", why=str(error))
             return last
 
     def _not_allowed(self, name: ImageName) -> str:
         host = origin_of(name.name).host
-        how = f"which {host} is not (`fofoca registry allow {host}`)"
+        how = f"To allow it, an operator can run `fofoca registry allow {host}`."
         close = did_you_mean(str(name), (entry.name for entry in self._names.entries() if entry.digest))
-        return f"expected one that `fofoca image ls` shows, or of a registry that is allowed, {how}{close}"
+        return (
+            f"The cluster has no such image{close or '.'} Run `fofoca image ls` to list the images. "
+            f"The registry {host} is not allowed. {how}"
+        )
 
     def stop_signal(self, digests: str) -> str:
         """Return what asks the command of such a stack to end, "" if none of its images said so, as far as is known."""
@@ -211,7 +214,7 @@ class ImageExchange:
         if self.store.resolve(reference) is not None:
             await self.store.remove(reference)
         elif digest is None:
-            raise NotFound(f"image {reference}: there is none of that name")
+            raise NotFound(f"Image {reference} not found.")
         await self._give(reference, "", 0)
         await self._let_go(reference, digest)
 
@@ -219,7 +222,7 @@ class ImageExchange:
         """Return an image's canonical tar, fetched from another node first if it is not here; NotFound."""
         digest = self._names.digest(f"{name}:{tag}")
         if digest is None:
-            raise NotFound(f"image {name}:{tag}: there is none of that name")
+            raise NotFound(f"Image {name}:{tag} not found.")
         await self.ensure(digest)
         return self.store.export(digest)
 
@@ -233,7 +236,7 @@ class ImageExchange:
         key = pull_key(image)
         while (here := self.store.pulled(key)) is None:
             if self.pulls is None:
-                raise ImageError(f"image {image}: this node pulls nothing from registries")
+                raise ImageError(f"Cannot pull image {image}: this node does not pull from registries.")
             pulled = await self.pulls.wait_for(image)
             await self.ensure(pulled.digest)
             await self.store.mark_pulled(pulled.digest, key, pulled.stop_signal)
@@ -245,7 +248,7 @@ class ImageExchange:
             holders = await self._holders(digest)
             if not holders:
                 raise ImageOutOfReach(digest)
-            log.info("fetching an image", digest=digest, sources=" ".join(holders))
+            log.info("fetching image", digest=digest, sources=" ".join(holders))
             nodes = list(holders)
             random.shuffle(nodes)  # so that not all fetch from the same one
             stream = partial(self._stream, cycle(nodes), digest)
@@ -360,7 +363,7 @@ class ImageExchange:
             if digest and self.store.resolve(digest) is not None and not self._names.is_named(digest):
                 await self.store.remove(digest)
         except ImageError as error:
-            log.info("a removed image is kept while it is in use", image=name, why=str(error))
+            log.info("retaining a removed image that is still in use", image=name, why=str(error))
 
     async def _on_has(self, sender: str, payload: bytes) -> bytes:
         image = self.store.resolve(payload.decode(errors="replace"))

@@ -80,8 +80,8 @@ class ImageGarbageCollector:
                 if await self._store.remove_idle(idle.digest):
                     gone.append(idle)
             except ImageError as error:
-                log.warning("an image that nobody uses can't be removed", digest=idle.digest, why=str(error))
+                log.warning("cannot remove an unused image", digest=idle.digest, why=str(error))
         if gone:
             size_bytes = sum(idle.size_bytes for idle in gone)
-            log.info("images that nobody uses are removed", count=len(gone), size_bytes=size_bytes)
+            log.info("removed unused images", count=len(gone), size_bytes=size_bytes)
         return gone

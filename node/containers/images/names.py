@@ -99,5 +99,6 @@ class ImageNames(SharedMap[NamedImage]):
             and sum(not each.registry_digest for each in self.entries() if each.digest) >= NAMES_MAX
         ):
             raise ImageError(
-                f"image {name}: the cluster has {NAMES_MAX} names of images; remove some first (`fofoca image rm`)"
+                f"Cannot add image {name}: the cluster has reached its limit of {NAMES_MAX} image names. "
+                "Remove some with `fofoca image rm`."
             )

@@ -70,13 +70,17 @@ def parse_image_name(text: str) -> ImageName:
     name = registry + slash + last
     if len(name) > NAME_LENGTH_MAX or not _NAME.fullmatch(name) or name == "sha256":
         raise ImageError(
-            f"image name {name[: 2 * NAME_LENGTH_MAX]!r}: use 1 to {NAME_LENGTH_MAX} of a-z 0-9 . _ / - and begin with"
-            " a letter or digit (and not sha256, which begins a digest); a registry's port may stand before a /"
+            f"The image name {name[: 2 * NAME_LENGTH_MAX]!r} is not valid. Use 1 to {NAME_LENGTH_MAX} lowercase "
+            "letters, digits or the characters '._/-', starting with a letter or digit. "
+            "A registry port may precede a '/'. The name sha256 is reserved for digests."
         )
     if hub := next((hub for hub in HUBS if name.startswith(hub)), ""):
         name = name.removeprefix(hub).removeprefix("library/")
     if colon and not _TAG.fullmatch(tag):
-        raise ImageError(f"image tag {tag!r}: use 1 to 128 of A-Z a-z 0-9 . _ - and begin with none of . -")
+        raise ImageError(
+            f"The image tag {tag!r} is not valid. Use 1 to 128 letters, digits or the characters '._-', not starting "
+            "with '.' or '-'."
+        )
     return ImageName(name, tag if colon else DEFAULT_TAG)
 
 
@@ -86,7 +90,7 @@ def is_digest(text: str) -> bool:
 
 def parse_digest(text: str) -> str:
     if not is_digest(text):
-        raise ImageError(f"image digest {text!r}: use sha256: and 64 hexadecimal digits")
+        raise ImageError(f"The image digest {text!r} is not valid. Use 'sha256:' followed by 64 hexadecimal digits.")
     return text
 
 
@@ -100,7 +104,10 @@ def split_stack(reference: str) -> tuple[str, ...]:
     """Return the images of a stack, topmost first; ImageError for too many, for an empty one or the same one twice."""
     parts = tuple(reference.split(STACK_SEPARATOR))
     if not all(parts) or len(parts) > STACK_MAX or len(set(parts)) < len(parts):
-        raise ImageError(f"image {reference[:200]!r}: a stack is 1 to {STACK_MAX} different images, parted by ;")
+        raise ImageError(
+            f"The image stack {reference[:200]!r} is not valid. Use 1 to {STACK_MAX} different images, separated by "
+            "';'."
+        )
     return parts
 
 

@@ -100,12 +100,14 @@ def _layered(plan: oci.ImagePlan, rootfs: Path, bounds: Bounds, pulse: Pulse) ->
         try:
             _add_layer(builder, layer, bounds, pulse)
         except ArchiveError as error:
-            raise ArchiveError(f"layer {number} of {len(plan.layers)}: {error}") from error
+            raise ArchiveError(f"Cannot unpack layer {number} of {len(plan.layers)}. {error}") from error
     stop_signal = signal_name(plan.stop_signal)
     if is_systemds(plan.stop_signal):
-        builder.notes.add("systemd's signal; if a script starts systemd, say --systemd", plan.stop_signal.encode())
+        builder.notes.add(
+            "the stop signal is systemd's (use --systemd if a script starts systemd)", plan.stop_signal.encode()
+        )
     elif plan.stop_signal and not stop_signal:
-        builder.notes.add("not a signal that jobs can be ended by, so TERM is", plan.stop_signal.encode())
+        builder.notes.add("unsupported stop signal, replaced by TERM", plan.stop_signal.encode())
     return Content(builder.finish(), plan.config, stop_signal, builder.notes.lines())
 
 
@@ -115,7 +117,9 @@ def _add_layer(builder: LayeredBuilder, layer: Layer, bounds: Bounds, pulse: Pul
         for member in TarReader(hashing, needs_end_mark=False).members():
             builder.add(member)
     if hashing.digest != layer.content_digest:
-        raise ArchiveError(f"its content is {hashing.digest}, the configuration says {layer.content_digest}")
+        raise ArchiveError(
+            f"The layer has the digest {hashing.digest}, but the configuration specifies {layer.content_digest}."
+        )
 
 
 class _Hashing:

@@ -47,7 +47,7 @@ class ImageStack(msgspec.Struct, frozen=True):
 
     def groups(self, wanted: tuple[str, ...]) -> tuple[int, ...]:
         """Return the ids of groups, given by names or numbers; blocks. ImageError for one its files don't know."""
-        return tuple(_id(f"the group {name!r}", _group(self.roots, name)) for name in wanted)
+        return tuple(_id(f"Group {name!r}", _group(self.roots, name)) for name in wanted)
 
     def is_systemd(self, command: str) -> bool:
         """Whether a command is systemd, by its name or as the `init` that leads to it; busybox's does not. Blocks."""
@@ -120,8 +120,8 @@ def find_user(roots: tuple[Path, ...], wanted: str) -> User:
     if entry is None and _NUMBER.fullmatch(name):
         entry = next((each for each in entries if each[2:3] == [name]), [name, "", name, "0", "", "/"])
     if entry is None or len(entry) < 6:
-        raise ImageError(f"there is no user {name!r} in the image's /etc/passwd")
-    whose = f"the user {wanted!r}"
+        raise ImageError(f"User {name!r} not found in the image's /etc/passwd.")
+    whose = f"User {wanted!r}"
     gid = _id(whose, _group(roots, group) if group else entry[3])
     groups = () if group else _groups_of(roots, entry[0], gid)
     return User(_id(whose, entry[2]), gid, entry[5] if entry[5].startswith("/") else "/", groups)
@@ -138,13 +138,13 @@ def _group(roots: tuple[Path, ...], name: str) -> str:
         return name
     entry = next((each for each in _table(roots, "/etc/group") if each[0] == name and len(each) > 2), None)
     if entry is None:
-        raise ImageError(f"there is no group {name!r} in the image's /etc/group")
+        raise ImageError(f"Group {name!r} not found in the image's /etc/group.")
     return entry[2]
 
 
 def _id(whose: str, text: str) -> int:
     if not _NUMBER.fullmatch(text) or int(text) > CONTAINER_ID_MAX:
-        raise ImageError(f"{whose} has the id {text[:20]!r}; expected 0 to {CONTAINER_ID_MAX}")
+        raise ImageError(f"{whose} has the invalid ID {text[:20]!r}. IDs must be between 0 and {CONTAINER_ID_MAX}.")
     return int(text)
 
 

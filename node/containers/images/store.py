@@ -232,7 +232,7 @@ class ImageStore:
         image_name = parse_image_name(name)
         archive, scratch = self._new_path("tar"), self._new_path("build")
         if self._building:
-            raise Busy("this node builds an image already; wait for its end, or build on another node")
+            raise Busy("This node is already building an image. Wait for it to finish, or build on another node.")
         self._building = True
         try:
             async with aclosing(image_build.build(order, archive, scratch, settings)) as told:
@@ -252,7 +252,7 @@ class ImageStore:
         async with self._changing:
             image = self.resolve(reference)
             if image is None:
-                raise ImageError(f"image {reference!r}: this node has none of that name")
+                raise ImageError(f"Image {reference!r} not found on this node.")
             all_names = self._names_of(image.digest)
             gone = all_names if is_digest(reference) else {ImageName(image.name, image.tag)}
             await self._drop(gone, image.digest if gone == all_names else None)
@@ -273,7 +273,7 @@ class ImageStore:
     async def _remove_content(self, digest: str, kept: dict[ImageName, str]) -> None:
         if digest in self._uses:
             raise ImageInUse(
-                f"image {digest} is in use by {', '.join(self.users(digest)[:8])}; stop its containers first"
+                f"Image {digest} is in use by {', '.join(self.users(digest)[:8])}. Stop its containers first."
             )
         # Out of the index first, with its names, so that nobody acquires it meanwhile.
         facts, names = self._stored.pop(digest), self._names
@@ -343,7 +343,7 @@ class ImageStore:
         try:
             facts, content = await trio.to_thread.run_sync(build, limiter=self._builders)
             if expected_digest not in (None, facts.digest):
-                raise ArchiveError(f"the content's digest is {facts.digest}, wanted was {expected_digest}")
+                raise ArchiveError(f"The image has the digest {facts.digest}, but {expected_digest} was expected.")
             async with self.room.reserve(0 if facts.digest in self._stored else facts.size_bytes), self._changing:
                 facts = await self._publish(folder, facts)
                 await self._set_name(name, facts.digest)
@@ -384,7 +384,7 @@ class ImageStore:
                 self._stored[facts.digest] = facts
                 self._uses.remember(facts.digest, disk_layout.last_used_unix_s(path))
             elif is_digest(DIGEST_PREFIX + path.name):
-                log.warning("a stored image is damaged, so it counts as missing until it comes again", path=str(path))
+                log.warning("stored image is damaged and is treated as missing", path=str(path))
         for text, digest in disk_layout.read_names(self._folder).items():
             if digest in self._stored:
                 self._names[parse_image_name(text)] = digest
@@ -408,7 +408,7 @@ class ImageStore:
 
     def _require(self, digest: str) -> None:
         if digest not in self._stored:
-            raise ImageError(f"image {digest}: not on this node")
+            raise ImageError(f"Image {digest} is not stored on this node.")
 
     def _new_path(self, suffix: str) -> Path:
         return self._incoming / f"{next(self._serial)}.{suffix}"

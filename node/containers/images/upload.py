@@ -44,11 +44,11 @@ def read(path: Path) -> Iterator[bytes]:
         _check_archive(path, first)
         return _file(first, source, path)
     except OSError as error:
-        raise _bad(path, f"a readable directory or tar ({error.strerror or error})") from None
+        raise _bad(path, f"Cannot read the directory or tar archive: {error.strerror or error}.") from None
 
 
 def _bad(path: Path, expected: str) -> InvalidValue:
-    return InvalidValue("path", str(path), f"expected {expected}")
+    return InvalidValue("path", str(path), f"{expected}")
 
 
 def _check_archive(path: Path, first: bytes) -> None:
@@ -56,18 +56,18 @@ def _check_archive(path: Path, first: bytes) -> None:
     if ZSTD.match(first):
         return
     if first.startswith(b"hsqs"):
-        raise _bad(path, "a directory or a tar; this is a squashfs: unpack it with `unsquashfs`, and import the folder")
+        raise _bad(path, "This is a squashfs file. Unpack it with `unsquashfs` and import the directory.")
     make = next((make for magic, make in _UNPACK.items() if first.startswith(magic)), None)
     try:
         head = make().decompress(first, tarfile.BLOCKSIZE) if make else first[: tarfile.BLOCKSIZE]
     except (zlib.error, lzma.LZMAError, OSError, ValueError) as error:
-        raise _bad(path, f"an undamaged tar ({error})") from None
+        raise _bad(path, f"The archive is damaged: {error}.") from None
     if make and len(head) < tarfile.BLOCKSIZE:
         if len(first) < CHUNK_BYTES:
-            raise _bad(path, "an undamaged tar (it ends early)")
+            raise _bad(path, "The archive is truncated.")
         return
     if len(head) < tarfile.BLOCKSIZE or not checksum_matches(head):
-        raise _bad(path, "a directory or a tar (plain, gz, bz2, xz or zstd)")
+        raise _bad(path, "Use a directory or a tar archive (uncompressed, gzip, bzip2, xz or zstd).")
 
 
 def _file(first: bytes, source: BinaryIO, path: Path) -> Iterator[bytes]:
@@ -77,7 +77,7 @@ def _file(first: bytes, source: BinaryIO, path: Path) -> Iterator[bytes]:
             while chunk := source.read(CHUNK_BYTES):
                 yield chunk
     except OSError as error:
-        raise _bad(path, f"a readable file ({error.strerror or error})") from None
+        raise _bad(path, f"Cannot read the file: {error.strerror or error}.") from None
 
 
 def _directory(path: Path) -> Iterator[bytes]:
@@ -101,7 +101,7 @@ def _directory(path: Path) -> Iterator[bytes]:
     thread.join()
     if trouble:
         told = f"{trouble[0].filename}: {trouble[0].strerror}" if trouble[0].filename else trouble[0]
-        raise _bad(path, f"readable files that nobody changes ({told})")
+        raise _bad(path, f"All files must be readable and must not change during the upload ({told}).")
 
 
 def _plain(root: Path, entry: tarfile.TarInfo) -> tarfile.TarInfo | None:

@@ -54,11 +54,13 @@ def ensure_bridge(bridge: str, *addresses: str, mtu: int | None = None) -> bool:
     for some milliseconds. Raises NetworkError where that isn't permitted, or the name belongs to something else."""
     exists = (INTERFACES / bridge / "bridge").exists()
     if not exists and (INTERFACES / bridge).exists():
-        raise NetworkError(f"network interface {bridge} is not a bridge; name another one for containers")
+        raise NetworkError(
+            f"Network interface {bridge} is not a bridge. Configure a different name for the container bridge."
+        )
     if os.geteuid() != 0:
         if exists:
             return False
-        raise NetworkError(f"bridge {bridge} does not exist, and only root can make it")
+        raise NetworkError(f"Bridge {bridge} does not exist, and only root can create it.")
     if not exists:
         run_ip("link", "add", bridge, "type", "bridge")
     try:
@@ -157,9 +159,7 @@ def forward(ipv6: bool) -> None:
                 _keep_default_routes()
             (SETTINGS / name).write_text("1")
     except OSError as error:
-        raise NetworkError(
-            f"this host can't be made to route, without which containers reach nobody: {error}"
-        ) from None
+        raise NetworkError(f"Cannot enable IP forwarding, which containers need for network access: {error}.") from None
 
 
 def _keep_default_routes() -> None:

@@ -241,9 +241,7 @@ class ContainerNetwork:
         try:
             self._rule_loader.run(text)
         except NetworkError as error:
-            log.warning(
-                "a container's rules are not as they were made; making all anew", container=name, why=str(error)
-            )
+            log.warning("cannot remove a container's rules, reloading all rules", container=name, why=str(error))
             self._make_anew()
 
     def attachments(self) -> Mapping[str, Attachment]:
@@ -287,7 +285,7 @@ class ContainerNetwork:
         try:
             known_cluster.write(self._directory, known)
         except OSError as error:
-            log.warning("what is known of the cluster's network can't be written", why=str(error))
+            log.warning("cannot save the cluster's network state", why=str(error))
 
     def follow_remotes(self, gone: Set[rules.RemoteContainer], come: Set[rules.RemoteContainer]) -> None:
         """Allow traffic with containers on other nodes whose owners also have some here. Raises NetworkError."""
@@ -317,7 +315,7 @@ class ContainerNetwork:
             forget_datagrams(gone)
             known_cluster.write_services(self._directory, routes, addresses)
         except OSError as error:
-            log.warning("where services lead can't be written, or connections not be ended", why=str(error))
+            log.warning("cannot save service routes or delete stale UDP flows", why=str(error))
 
     def _redirect_udp(self, ports: Mapping[int, Set[Backend]]) -> None:
         """Make clients that were already sending to these newly published UDP ports reach the ports' backends."""
@@ -389,7 +387,7 @@ class ContainerNetwork:
         try:
             self.load_rules()
         except NetworkError as error:  # the container is gone all the same, and the next start tries again
-            log.error("rules are left behind", why=str(error))
+            log.error("cannot remove stale rules", why=str(error))
 
     def load_rules(self) -> None:
         """Make all rules anew, in one go. Raises NetworkError."""
@@ -437,7 +435,9 @@ class ContainerNetwork:
         try:
             self._rule_loader.run(rules.added(self._context.table, attachment))
         except NetworkError as error:
-            log.warning("rules are not as they were made; making all anew", container=attachment.name, why=str(error))
+            log.warning(
+                "cannot add a container's rules, reloading all rules", container=attachment.name, why=str(error)
+            )
             self.load_rules()
         else:
             self._redirect_udp(_udp_ports([attachment]))
@@ -451,19 +451,19 @@ class ContainerNetwork:
 
     def _class(self, requested: Networking) -> str:
         if requested.traffic_class and requested.traffic_class not in self._settings.classes:
-            raise NetworkError(f"this node has no traffic class {requested.traffic_class}")
+            raise NetworkError(f"This node has no traffic class {requested.traffic_class!r}.")
         return self._settings.classes.get(requested.traffic_class, "")
 
     def _interface(self, name: str, network: str, index: int, mac: str, end_of: str) -> Interface:
         if network not in self._pools:
-            raise NetworkError(f"this node has no network {network}")
+            raise NetworkError(f"This node has no network {network!r}.")
         pool = self._pools[network]
         end = host_end(f"{self._settings.cgroup_root}/{end_of}", index)
         mac = mac or mac_address(f"{name}/{network}" if network else name)
         others = (each for each in self._records.attachments.values() if each.name not in self._ended)
         used = [each.mac for other in others for each in other.interfaces]
         if mac in used:
-            raise NetworkError(f"the hardware address {mac} is in use on this node")
+            raise NetworkError(f"The MAC address {mac} is already in use on this node.")
         address = pool.take(name, time.time())
         return Interface(network, end, address, pool.range.address6(address), mac)
 

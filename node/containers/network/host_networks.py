@@ -43,9 +43,9 @@ class HostBridge(NamedTuple):
         if self.is_marked or self.has_containers:
             return ""
         if others := self.addresses - set(addresses):
-            return f"has this host's own address {min(others)}"
+            return f"has the host address {min(others)}"
         if self.ports and not self.addresses and not may_have_ports:
-            return f"joins this host's own {min(self.ports)}"
+            return f"includes the host interface {min(self.ports)}"
         return ""
 
 
@@ -84,8 +84,8 @@ def check_bridge(setting: str, name: str, addresses: Collection[str], *, may_hav
     bridge = find_bridge(name)
     if bridge is not None and (use := bridge.other_use(addresses, may_have_ports=may_have_ports)):
         raise NetworkError(
-            f"{setting} is {name}, a bridge that {use}, and the rules for containers would cut that off; "
-            f"name a bridge that does not exist, such as fofoca0: the agent makes it"
+            f"{setting}: Cannot use bridge {name}: it {use}, which the container firewall would cut off. "
+            "Choose an unused name, such as fofoca0, and the agent will create the bridge."
         )
 
 
@@ -98,8 +98,8 @@ def check_pool(setting: str, address: str, bridge: str, routes: Iterable[HostRou
     for route in neighbours_in(pool, (each for each in routes if each.device != bridge)):
         if not _left(route.device, address):
             raise NetworkError(
-                f"{setting} has {pool} for containers, but this host reaches {route.network} by {route.device}; "
-                f"choose a network that `ip route show table all` does not have"
+                f"{setting}: The container pool {pool} overlaps {route.network}, which this host reaches through "
+                f"{route.device}. Choose a network that `ip route show table all` does not list."
             )
 
 
@@ -110,7 +110,7 @@ def _left(former: str, address: str) -> bool:
         return False
     if bridge.has_containers:
         raise NetworkError(
-            f"containers that run are on bridge {former}: let it be runtime.bridge until they have ended"
+            f"Running containers still use bridge {former}. Set runtime.bridge to {former} until they have exited."
         )
     run_ip("address", "delete", address, "dev", former)
     return True

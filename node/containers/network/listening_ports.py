@@ -28,9 +28,9 @@ def instead_of(port: int, proc_net: Path) -> str:
         for address, number in _listening(proc_net / table, LISTENING):
             listened[number] = listened.get(number, True) and LOOPBACK.fullmatch(address) is not None
     if port in listened:
-        return "it listens at 127.0.0.1 alone; have it listen at 0.0.0.0" if listened[port] else ""
+        return "the program listens only on 127.0.0.1 but must listen on 0.0.0.0" if listened[port] else ""
     others = [str(each) for each, inside in sorted(listened.items()) if not inside][:PORTS_NAMED_MAX]
-    return f"nothing listens there, but at port {', '.join(others)}" if others else ""
+    return f"nothing listens on that port, but a program listens on port {', '.join(others)}" if others else ""
 
 
 def listening_ports(gateways: Iterable[str] = ()) -> frozenset[tuple[str, int]]:

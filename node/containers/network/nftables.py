@@ -29,7 +29,7 @@ class Nftables:
         """Carry out a whole text or nothing of it; raises RulesRefused with the first complaint."""
         complaint = self._in_process(text) if self._library is not None else _by_command(text)
         if complaint is not None:
-            raise RulesRefused(f"nftables refused a rule: {' '.join(complaint.split())[:ERROR_LENGTH_MAX]}")
+            raise RulesRefused(f"nftables rejected a rule: {' '.join(complaint.split())[:ERROR_LENGTH_MAX]}")
 
     def _in_process(self, text: str) -> str | None:
         assert self._library is not None
@@ -57,7 +57,7 @@ def _open_library() -> tuple[ctypes.CDLL | None, int | None]:
 
 def _by_command(text: str) -> str | None:
     if shutil.which("nft") is None:
-        return "neither libnftables nor nft is installed; install the package nftables"
+        return "neither libnftables nor nft is installed. Install the nftables package."
     done = subprocess.run(
         ["nft", "-f", "-"], input=text, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )

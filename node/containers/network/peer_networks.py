@@ -209,7 +209,7 @@ class PeerNetworks:
             card = _decode_card(value)
             usable(dict.fromkeys(card.pools, card.address))
         except (msgspec.MsgspecError, ValueError) as error:
-            log.warning("a node's network can't be understood", node=name, why=str(error))
+            log.warning("cannot decode a node's network status", node=name, why=str(error))
             return
         node = self._nodes.setdefault(name, _Node(card))
         former, node.card = node.card, card
@@ -246,7 +246,7 @@ class PeerNetworks:
         try:
             self._publish(KEY, _encode(self.card()))
         except InvalidState as error:
-            log.error("this node's network can't be gossiped; fewer labels would leave room", why=str(error))
+            log.error("cannot gossip this node's network status, remove labels to free space", why=str(error))
 
     def card(self) -> NetworkCard:
         digests = sorted({_digest(owner) for owner in self._owners()}) if self._routed else []
@@ -272,14 +272,14 @@ class PeerNetworks:
                 self._follow_routes({pool: card.address for card in routed for pool in card.pools[:POOLS_MAX]})
         except NetworkError as error:
             self._moved = True
-            log.error("the cluster's network can't be followed", why=str(error))
+            log.error("cannot apply the cluster's network state", why=str(error))
 
     def _follow_routes(self, wanted: Routes) -> None:
         possible = follow(wanted)
         self.routes = len(possible)
         left_out = frozenset(usable(wanted).keys() - possible.keys())
         if left_out - self._left_out:
-            log.warning("pools of other nodes are this host's own networks; it has no route to them", pools=left_out)
+            log.warning("not routing to other nodes' pools that overlap this host's networks", pools=left_out)
         self._left_out = left_out
 
     async def _ask_all(self) -> bool:
@@ -320,7 +320,7 @@ class PeerNetworks:
             answer = await self._peers.call(name, METHOD, _encode(tuple(owners)), CALL_TIMEOUT_S)
             tasks = tuple(each for each in _decode_tasks(answer) if each.owner in owners)[:TASKS_MAX]
         except (PeerError, Busy, msgspec.MsgspecError) as error:
-            log.debug("a node does not tell its tasks", node=name, why=str(error))
+            log.debug("cannot fetch a node's tasks", node=name, why=str(error))
             return False
         if self._nodes.get(name) is node:  # it was not forgotten meanwhile
             self._take(node, tasks)
@@ -350,7 +350,7 @@ class PeerNetworks:
                 self._untold -= part
                 await trio.lowlevel.checkpoint()
         except NetworkError as error:
-            log.error("other nodes' containers can't be let in", why=str(error))
+            log.error("cannot admit other nodes' containers to the firewall", why=str(error))
 
     def _count(self, node: _Node) -> None:
         former, node.moved = node.let_in, False

@@ -31,11 +31,13 @@ class Range(NamedTuple):
         try:
             four, six = ip_network(network), ip_network(network6) if network6 else None
         except ValueError as error:
-            raise NetworkError(f"address pool is {network} {network6}: {error}") from None
+            raise NetworkError(f"The address pool {network} {network6} is not valid: {error}.") from None
         if not isinstance(four, IPv4Network) or four.num_addresses < 4:
-            raise NetworkError(f"address pool is {network}; it should be an IPv4 network, /30 or larger")
+            raise NetworkError(f"The address pool {network} is not valid. Use an IPv4 network of size /30 or larger.")
         if six is not None and (not isinstance(six, IPv6Network) or six.num_addresses < four.num_addresses):
-            raise NetworkError(f"address pool is {network6}; it should be an IPv6 network, as large as {network}")
+            raise NetworkError(
+                f"The address pool {network6} is not valid. Use an IPv6 network at least as large as {network}."
+            )
         return cls(four, six)
 
     @property
@@ -98,8 +100,10 @@ class AddressPool:
         if longest is not None and self._resting[longest] - now_s <= REST_S - REST_MIN_S:
             return longest
         resting = sum(until_s > now_s for until_s in self._resting.values())
-        rest = f", {resting} rest for some seconds more" if resting else ""
-        raise NothingFree(f"no address is free in {self.range.network}: {len(self._held)} containers hold theirs{rest}")
+        rest = f", and {resting} will be available again in a few seconds" if resting else ""
+        raise NothingFree(
+            f"No address is free in {self.range.network}: {len(self._held)} are in use by containers{rest}."
+        )
 
 
 PortKey = tuple[str, int]
@@ -125,13 +129,13 @@ class PortPool:
         if wanted:
             if wanted not in self._allowed:
                 bounds = f"{self._allowed.start} to {self._allowed.stop - 1}"
-                raise NetworkError(f"port {wanted} can't be published; this node's operator allows {bounds}")
+                raise NetworkError(f"Cannot publish port {wanted}: this node allows only ports {bounds}.")
             if (protocol, wanted) in self._held:
-                raise NothingFree(f"port {wanted}/{protocol} of the node is taken by another task")
+                raise NothingFree(f"Port {wanted}/{protocol} is in use by another task on this node.")
             if (protocol, wanted) in services:
-                raise NothingFree(f"port {wanted}/{protocol} of all nodes is a service's")
+                raise NothingFree(f"Port {wanted}/{protocol} is reserved for a service on all nodes.")
             if (protocol, wanted) in busy:  # it may never end
-                raise NetworkError(f"port {wanted}/{protocol} of the node is taken by a program of its host")
+                raise NetworkError(f"Port {wanted}/{protocol} is in use by a program on this node's host.")
             port = wanted
         else:
             port = self._pick(protocol, busy)
@@ -149,4 +153,4 @@ class PortPool:
                 self._next = port - self._picked.start + 1
                 return port
         bounds = f"{self._picked.start} to {self._picked.stop - 1}"
-        raise NothingFree(f"no {protocol} port of {bounds} is free on this node")
+        raise NothingFree(f"No {protocol} port in the range {bounds} is free on this node.")

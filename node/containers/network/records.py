@@ -152,7 +152,7 @@ class AttachmentRecords:
                 attachment = msgspec.json.decode(path.read_bytes(), type=Attachment)
             except msgspec.MsgspecError as error:
                 # Files are not synced, so a power loss leaves new ones empty. It leaves no container either.
-                log.warning("what a container had of the network can't be read", path=str(path), why=str(error))
+                log.warning("cannot read a container's network record", path=str(path), why=str(error))
                 set_aside_if_damaged(path, error)
             else:
                 yield attachment.name, attachment

@@ -49,10 +49,10 @@ def _missing(network: ContainerNetwork) -> str:
 
 def check(network: ContainerNetwork, since_s: float) -> None:
     """Raise NetworkGone if something is missing now, or was since a time on the monotonic clock. Raises OSError."""
-    if lost := "its rules" if 0 in _tables(network) else _missing(network):
-        raise NetworkGone(f"this host's network lacks {lost} just now, which the agent puts back")
+    if lost := "its firewall rules" if 0 in _tables(network) else _missing(network):
+        raise NetworkGone(f"This host's network is missing {lost}. The agent is restoring it.")
     if network.lacked_s >= since_s:
-        raise NetworkGone("this host's network was made anew meanwhile")
+        raise NetworkGone("This host's network was rebuilt in the meantime.")
 
 
 def _tables(network: ContainerNetwork) -> tuple[int, int]:
@@ -76,19 +76,19 @@ class Upkeep:
                 self._follow_routes()
                 await self._follow_docker()
             except (NetworkError, OSError) as error:
-                log.error("containers' network can't be made anew", why=str(error))
+                log.error("cannot restore the container network", why=str(error))
                 await trio.sleep(AGAIN_S)
 
     def _lost(self) -> str:
         """Return what is missing, "" if nothing is. Old rules that somebody saved and restored count as missing."""
         former, self._loaded = self._loaded, (self._network.loads, _tables(self._network))
         if 0 in self._loaded[1] or (former[0] == self._loaded[0] and former != self._loaded):
-            return "its rules"
+            return "its firewall rules"
         return _missing(self._network)
 
     async def _restore(self, lost: str) -> None:
         """Restore the rules first: they keep owners apart. Not in a thread, because containers come and go here."""
-        log.warning("the host's network lacks what containers need; making it anew", lacks=lost)
+        log.warning("part of the container network is missing, restoring it", lacks=lost)
         self._network.lacked_s = time.monotonic()
         self._network.load_rules()
         await trio.to_thread.run_sync(self._network.join_links)
@@ -98,7 +98,7 @@ class Upkeep:
         if time.monotonic() > self._docker_s + DOCKER_S:
             self._docker_s = time.monotonic()
             if await trio.to_thread.run_sync(docker.let_through, [*self._network.links]):
-                log.info("Docker's rules let containers through now", chain=docker.CHAIN)
+                log.info("allowed container traffic in Docker's firewall", chain=docker.CHAIN)
 
     def _follow_routes(self) -> None:
         """Set routes again: a link that comes back may make some possible that were not before."""

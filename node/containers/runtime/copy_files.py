@@ -27,7 +27,7 @@ def enter(pid: int, group: str, ids: str) -> None:
     held = [(os.open(f"/proc/{pid}/ns/{name}", os.O_RDONLY), kind) for name, kind in KINDS]
     with open(f"/proc/{pid}/cgroup") as file:
         if group not in file.read():
-            raise ProcessLookupError("the container has ended")
+            raise ProcessLookupError("the container has exited")
     for descriptor, kind in held:
         own = os.stat(f"/proc/self/ns/{'user' if kind == CLONE_NEWUSER else 'mnt'}")
         if os.fstat(descriptor).st_ino != own.st_ino and libc.setns(descriptor, kind) < 0:
@@ -48,7 +48,7 @@ def get(path: str) -> None:
     source = path.rstrip("/") or "/"
     kind = stat.S_IFMT(os.lstat(source).st_mode)
     if kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
-        raise OSError("neither a file nor a folder")
+        raise OSError("not a regular file or directory")
     with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", bufsize=BLOCK_BYTES, format=tarfile.PAX_FORMAT) as tar:
         tar.add(source, arcname=os.path.basename(source) or ".", filter=_copied)
 

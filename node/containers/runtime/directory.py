@@ -263,5 +263,5 @@ def exit_of(fields: dict[str, str]) -> Exit:
 
 
 def _path(kind: type, value: str) -> Path:
-    assert kind is Path, "the only field that JSON does not know"
+    assert kind is Path, "Path is the only type that JSON cannot represent"
     return Path(value)

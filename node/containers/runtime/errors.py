@@ -17,7 +17,7 @@ class UnsupportedError(ContainerError):
     """The spec asks for something this runtime cannot do. Nothing was changed."""
 
     def __init__(self, runtime: str, features: Sequence[str]) -> None:
-        super().__init__(f"the {runtime} runtime cannot provide: {', '.join(features)}")
+        super().__init__(f"the {runtime} runtime does not support: {', '.join(features)}")
         self.runtime = runtime
         self.features = tuple(features)
 
@@ -46,7 +46,7 @@ class StartError(_OneContainersError):
 class UpdateError(_OneContainersError):
     """A running container's limits could not be changed; the former ones are in force."""
 
-    text = "container {} keeps its limits: {}"
+    text = "Cannot change the limits of container {}: {}."
 
 
 class FreezeError(_OneContainersError):
@@ -56,13 +56,13 @@ class FreezeError(_OneContainersError):
 class SignalError(_OneContainersError):
     """A signal was not sent."""
 
-    text = "no signal to container {}: {}"
+    text = "Cannot send a signal to container {}: {}."
 
 
 class EnterError(_OneContainersError):
     """Nothing can be run inside, mostly because it does not run (any more)."""
 
-    text = "container {} can't be entered: {}"
+    text = "Cannot enter container {}: {}."
 
 
 class UnavailableError(ContainerError):

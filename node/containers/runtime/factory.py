@@ -30,16 +30,18 @@ def lxc_obstacles() -> list[str]:
     """Return what keeps LXC from running here, each with its remedy; empty if nothing does."""
     obstacles, layout = [], detect()
     if os.geteuid() != 0:
-        obstacles.append("the agent is not root; start it as root")
+        obstacles.append("the agent is not running as root (start it as root)")
     if shutil.which("lxc-execute") is None:
-        obstacles.append("lxc-execute is not installed; install the package lxc")
+        obstacles.append("lxc-execute is not installed (install the lxc package)")
     elif release := lxc_release.obstacle(lxc_release.installed(), v1=layout.has_v1):
         obstacles.append(release)
     if not Path("/proc/self/ns/user").exists():
-        obstacles.append("the kernel has no user namespaces; enable CONFIG_USER_NS")
+        obstacles.append("the kernel has no user namespaces (enable CONFIG_USER_NS)")
     missing = [controller for controller in ("memory", "cpu", "pids") if layout.having(controller) is None]
     if missing:
-        obstacles.append(f"no cgroup controller {', '.join(missing)}; mount them below /sys/fs/cgroup")
+        obstacles.append(
+            f"these cgroup controllers are missing: {', '.join(missing)} (mount them below /sys/fs/cgroup)"
+        )
     return obstacles
 
 
@@ -53,11 +55,11 @@ async def open_runtime(
     """
     obstacles = lxc_obstacles() if kind != "process" else []
     if kind == "lxc" and obstacles:
-        raise UnavailableError(f"containers by LXC cannot run here: {'; '.join(obstacles)}")
+        raise UnavailableError(f"Cannot run LXC containers on this host: {'; '.join(obstacles)}.")
     if obstacles and (root / SHARED_FILTER).exists():
         raise UnavailableError(
-            f"this node's tasks ran in containers, which can't run any more: {'; '.join(obstacles)}. "
-            'As plain processes, which isolate nothing, they run only with runtime.kind = "process"'
+            f"This node previously ran tasks in containers, but containers no longer work: {'; '.join(obstacles)}. "
+            'To run tasks as plain processes without isolation, set runtime.kind = "process".'
         )
     return await trio.to_thread.run_sync(_open, kind != "process" and not obstacles, root, cgroup_root, devices)
 
@@ -71,10 +73,10 @@ def _open(lxc: bool, root: Path, cgroup_root: str, devices: Sequence[str]) -> Ru
     closed = [parent for parent in (root, *root.parents) if not parent.stat().st_mode & stat.S_IXOTH]
     if closed:
         raise UnavailableError(
-            f"containers by LXC cannot use {root}: their users, nobody on this host, may not pass {closed[-1]}; "
-            f"choose another data directory or allow it (chmod o+x {closed[-1]})"
+            f"LXC containers cannot use {root}, because their unprivileged users cannot traverse {closed[-1]}. "
+            f"Run `chmod o+x {closed[-1]}`, or choose another data directory."
         )
     try:
         return LxcRuntime(root, program, cgroup_root, devices)
     except CgroupError as error:
-        raise UnavailableError(f"containers by LXC cannot run here: {error}") from error
+        raise UnavailableError(f"Cannot run LXC containers on this host: {error}.") from error

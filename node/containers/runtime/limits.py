@@ -32,7 +32,7 @@ def differing(rlimits: Iterable[Rlimit], pid: int) -> str | None:
         for each in rlimits:
             actual = resource.prlimit(pid, _number(each.name))
             if actual != _pair(each):
-                return f"rlimit {each.name} is {actual[0]}:{actual[1]} after asking for {each.soft}:{each.ceiling}"
+                return f"rlimit {each.name} is {actual[0]}:{actual[1]} instead of {each.soft}:{each.ceiling}"
     return None
 
 
@@ -53,7 +53,7 @@ def _set(pid: int, rlimit: Rlimit) -> None:
     except PermissionError:
         hard = resource.prlimit(pid, _number(rlimit.name))[1]
         raise PermissionError(
-            f"{rlimit.name} is {hard} at most for what runs already, and the agent has no CAP_SYS_RESOURCE to raise it"
+            f"cannot raise {rlimit.name} above {hard} for running processes, because the agent lacks CAP_SYS_RESOURCE"
         ) from None
 
 

@@ -67,7 +67,7 @@ class RangeDirectory(ContainerDirectory):
         records = [text.encode("utf-8", "surrogateescape") for text in joined]
         self._task_bytes = max(map(len, records)) + 3
         if self._task_bytes > TASK_BYTES_MAX:
-            raise SpecError(f"the names of a task's files have more than {TASK_BYTES_MAX} bytes")
+            raise SpecError(f"A task's file names are longer than {TASK_BYTES_MAX} bytes in total.")
         self.create(spec)
         padded = b"".join(record.ljust(self._task_bytes - 1, b"\0") + b"." for record in records)
         for name, content in {**files, "tasks": padded, "journal": b""}.items():

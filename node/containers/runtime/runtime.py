@@ -189,7 +189,7 @@ class Runtime(ABC):
         try:
             spawned = self._supervise(spec, directory)
         except OSError as error:
-            raise StartError(spec.name, f"no supervisor: {error}") from error
+            raise StartError(spec.name, f"cannot start its supervisor: {error}") from error
         self._children[spec.name] = spawned
         self._running.add(spec.name)
         if await spawned.started():
@@ -231,7 +231,7 @@ class Runtime(ABC):
         directory = self._known(spec.name)
         old = directory.spec()
         if old is None or directory.exit() is not None or not directory.is_locked():
-            raise UpdateError(spec.name, "it does not run (any more)")
+            raise UpdateError(spec.name, "it is not running")
         new = replace(with_limits(old, spec), time_limit_s=spec.time_limit_s, labels=spec.labels)
         if new == old:
             return
@@ -246,7 +246,12 @@ class Runtime(ABC):
             taken = await self._order(directory, "time_limit", str(_time_limit_ms(spec)))
         except OSError as error:
             return str(error)
-        return "" if taken else "it keeps its time limit: it is ending, or an earlier release started it"
+        return (
+            ""
+            if taken
+            else "the new time limit was not accepted, because the container is exiting or was started by an earlier "
+            "release"
+        )
 
     def _update(self, directory: ContainerDirectory, old: ContainerSpec, new: ContainerSpec) -> None:
         """The intent is written first: whoever takes over after a death in between changes from there."""
@@ -274,10 +279,13 @@ class Runtime(ABC):
         UnknownContainerError, SignalError."""
         directory = self._known(name)
         if not directory.is_locked() or directory.exit() is not None:
-            raise SignalError(name, "it does not run (any more)")
+            raise SignalError(name, "it is not running")
         sent = await self._order(directory, "signal", f"{_number(signal_name)} {WHOM.index(whom)}")
         if not sent and directory.is_locked():
-            raise SignalError(name, "its supervisor does not answer; an older release that started it knows no signals")
+            raise SignalError(
+                name,
+                "its supervisor does not respond, and may belong to an older release that does not support signals",
+            )
 
     async def _order(self, directory: ContainerDirectory, name: str, text: str) -> bool:
         """Return whether the supervisor took an order, which it shows by removing the file. Else it is taken back."""
@@ -342,7 +350,7 @@ class Runtime(ABC):
             await supervisor.wait_gone(directory)
             ending = directory.exit()
         if ending is None and not directory.had_supervisor():
-            raise UnknownContainerError(f"container {name} was prepared, but not started")
+            raise UnknownContainerError(f"Container {name} was prepared but not started.")
         if ending is None:
             ending = await trio.to_thread.run_sync(self._bury, directory)
         self._forget(name)
@@ -351,11 +359,11 @@ class Runtime(ABC):
     def _bury(self, directory: ContainerDirectory) -> Exit:
         """Settles a container that has neither supervisor nor exit. In a thread."""
         if not directory.of_this_boot():
-            error = "the host was restarted while it ran"
+            error = "the host was restarted while it was running"
         elif directory.had_supervisor():
-            error = "its supervisor was killed, and the container with it"
+            error = "its supervisor was killed, which also killed the container"
         else:
-            error = "the agent ended before it was started"
+            error = "the agent exited before the container was started"
         self._clean(directory.name)
         directory.write_exit(Exit(started_unix_s=directory.started_unix_s(), ended_unix_s=time.time(), error=error))
         ending = directory.exit()
@@ -421,7 +429,10 @@ class Runtime(ABC):
         with trio.move_on_after(KILL_ALONE_TIMEOUT_S):
             await supervisor.wait_gone(directory)
             return
-        raise ContainerError(f"the supervisor of {directory.name} does not die; is its disk gone?")
+        raise ContainerError(
+            f"The supervisor of container {directory.name} did not exit after SIGKILL. "
+            "Check whether its disk is available."
+        )
 
     def usage(self) -> Mapping[str, Usage]:
         """Of all running containers, by name, now."""
@@ -517,11 +528,14 @@ class Runtime(ABC):
         if name in self._directories:
             return self._directories[name]
         if not NAME_PATTERN.fullmatch(name):
-            raise SpecError(f"name is {name!r}; it should be 1 to 63 of a-z 0-9 . -, a letter or digit first")
+            raise SpecError(
+                f"name: {name!r} is not valid. Use 1 to 63 lowercase letters, digits, periods or hyphens, starting "
+                "with a letter or digit."
+            )
         return ContainerDirectory(self._root / name)
 
     def _known(self, name: str) -> ContainerDirectory:
         directory = self._directory(name)
         if name not in self._directories and not directory.exists():
-            raise UnknownContainerError(f"no container {name} on this node")
+            raise UnknownContainerError(f"Container {name} does not exist on this node.")
         return directory

@@ -245,7 +245,7 @@ def _received(asker: socket, length: int) -> bytes:
     while len(data) < length:
         piece = asker.recv(length - len(data))
         if not piece:
-            raise OSError("it has gone")
+            raise OSError("the client disconnected")
         data += piece
     return bytes(data)
 

@@ -22,14 +22,14 @@ from node.containers.runtime.factory import open_runtime
 from node.containers.runtime.lxc.exec_failure import NOT_FOUND
 from node.containers.runtime.spec import ContainerSpec
 
-NAME = "a container, tried"
+NAME = "test container"
 WHOLE = "/run/fofoca-whole"
 UNCOVER = f"mkdir -p {WHOLE}/proc {WHOLE}/sys && mount -t proc proc {WHOLE}/proc && mount -t sysfs sysfs {WHOLE}/sys"
 COVERED = (
-    "mounts cover parts of /proc or /sys, such as {}, so Linux lets no container mount its own. If this host is itself "
-    "a container, allow nesting where it is started (LXC: nesting.conf); until its next boot this does it"
+    "mounts hide parts of /proc or /sys, such as {}, so Linux does not let containers mount their own. If this host is "
+    "itself a container, enable nesting for it (LXC: nesting.conf). The following command works until the next boot"
 )
-ELSEWHERE = "if this host is itself a container, allow nesting where it is started, or take a virtual machine"
+ELSEWHERE = "if this host is itself a container, enable nesting for it, or use a virtual machine"
 
 
 def try_container(host: HostView) -> Finding:
@@ -39,10 +39,10 @@ def try_container(host: HostView) -> Finding:
     except (ContainerError, CgroupError, HostError, OSError) as error:
         why = str(error)
     if not why:
-        return Finding(NAME, Severity.OK, "it runs")
+        return Finding(NAME, Severity.OK, "runs")
     if "Failed to mount" in why and (covered := host.covered_kernel_files()):
         return Finding(NAME, Severity.ERROR, why, COVERED.format(covered), UNCOVER)
-    return Finding(NAME, Severity.ERROR, why, "no task could start here", ELSEWHERE)
+    return Finding(NAME, Severity.ERROR, why, "tasks cannot start on this host", ELSEWHERE)
 
 
 def _in_folder(host: HostView) -> str:
@@ -70,4 +70,4 @@ async def _run(folder: Path, user_base: int) -> str:
     finally:
         with trio.CancelScope(shield=True):
             await runtime.purge()
-    return "" if ending.exit_code == NOT_FOUND else ending.error or f"it ended with code {ending.exit_code}"
+    return "" if ending.exit_code == NOT_FOUND else ending.error or f"it exited with code {ending.exit_code}"

@@ -240,7 +240,7 @@ class ContainerSpec:
 
 
 def name_taken(name: str) -> SpecError:
-    return SpecError(f"name is {name!r}; it should be one that no container here has")
+    return SpecError(f"name: {name!r} is not valid. A container with this name already exists on this node.")
 
 
 def unmet(spec: ContainerSpec, features: frozenset[Feature]) -> tuple[Feature, ...]:
@@ -320,27 +320,47 @@ def with_limits(spec: ContainerSpec, other: ContainerSpec) -> ContainerSpec:
 def check(spec: ContainerSpec) -> None:
     """Raises SpecError at the first field that no runtime could take. Amounts are jobs' and settings', which were
     checked when they were taken."""
-    _require(NAME_PATTERN.fullmatch(spec.name), "name", spec.name, "1 to 63 of a-z 0-9 . -, a letter or digit first")
-    _require(spec.argv and spec.argv[0], "argv", spec.argv, "at least a command")
+    _require(
+        NAME_PATTERN.fullmatch(spec.name),
+        "name",
+        spec.name,
+        "Use 1 to 63 lowercase letters, digits, periods or hyphens, starting with a letter or digit.",
+    )
+    _require(spec.argv and spec.argv[0], "argv", spec.argv, "A command is required.")
     _check_words(spec.argv, spec.env)
     if spec.hostname is not None:
-        _require(HOSTNAME_PATTERN.fullmatch(spec.hostname), "hostname", spec.hostname, "one label of a host name")
-    _require(spec.workdir.startswith("/"), "workdir", spec.workdir, "an absolute path")
-    _require(_is_text(spec.workdir) and "\n" not in spec.workdir, "workdir", spec.workdir, "a path in one line")
-    _require(spec.rootfs is None or spec.rootfs.is_absolute(), "rootfs", spec.rootfs, "an absolute path")
+        _require(HOSTNAME_PATTERN.fullmatch(spec.hostname), "hostname", spec.hostname, "Use a single DNS label.")
+    _require(spec.workdir.startswith("/"), "workdir", spec.workdir, "Use an absolute path.")
+    _require(
+        _is_text(spec.workdir) and "\n" not in spec.workdir,
+        "workdir",
+        spec.workdir,
+        "Use a path without line breaks or NUL characters.",
+    )
+    _require(spec.rootfs is None or spec.rootfs.is_absolute(), "rootfs", spec.rootfs, "Use an absolute path.")
     bases = spec.rootfs is not None and len(spec.bases) < STACK_MAX and all(base.is_absolute() for base in spec.bases)
-    _require(not spec.bases or bases, "bases", spec.bases, f"absolute paths, fewer than {STACK_MAX}, below a rootfs")
+    _require(
+        not spec.bases or bases,
+        "bases",
+        spec.bases,
+        f"Base images require a rootfs, and must be fewer than {STACK_MAX} absolute paths.",
+    )
     for name, ids in (("user", spec.user), ("groups", spec.groups + spec.added_groups)):
-        _require(all(0 <= each < USER_RANGE for each in ids), name, ids, f"ids below {USER_RANGE}")
+        _require(all(0 <= each < USER_RANGE for each in ids), name, ids, f"Ids must be below {USER_RANGE}.")
     plain = all(map(SYSCTL.fullmatch, spec.sysctls)) and not (spec.sysctls and spec.host_network)
-    _require(plain, "sysctls", spec.sysctls, "NAME=VALUE in plain words, of a network of its own")
+    _require(
+        plain,
+        "sysctls",
+        spec.sysctls,
+        "Use NAME=VALUE without special characters. Sysctls cannot be combined with the host's network.",
+    )
     if spec.session is not None:
         paths = (spec.session.stdin, spec.session.stdout, spec.session.stderr)
-        _require(all(map(_is_text, paths)), "session", paths, "paths without NUL")
+        _require(all(map(_is_text, paths)), "session", paths, "Paths must not contain NUL characters.")
     if spec.network is not None:
         group = spec.network.group
         good = not group or (spec.user_base and NAME_PATTERN.fullmatch(group))
-        _require(good, "network group", group, "a name as containers have, with a user_base")
+        _require(good, "network group", group, "Use a valid container name. A network group also requires a user_base.")
 
 
 @lru_cache(maxsize=16)
@@ -350,7 +370,12 @@ def _check_words(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> Non
     if not (_is_text(whole) and all(_is_variable(name) for name, _ in env)):
         _name_wrong_word(argv, env)
     size = len(whole.encode()) + len(argv) + 2 * len(env)
-    _require(size <= ARGV_BYTES_MAX, "argv and env", f"{size} bytes", f"at most {ARGV_BYTES_MAX} bytes")
+    _require(
+        size <= ARGV_BYTES_MAX,
+        "argv and env",
+        f"{size} bytes",
+        f"The total size must be at most {ARGV_BYTES_MAX} bytes.",
+    )
 
 
 @lru_cache(maxsize=1024)
@@ -362,8 +387,8 @@ def _is_variable(name: str) -> bool:
 def _name_wrong_word(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> None:
     for key, value in env:
         _require(_is_variable(key) and _is_text(key), "env", key, VARIABLE_EXPECTED)
-        _require(_is_text(value), "env", f"{key}={value}", "text without NUL")
-    _require(all(map(_is_text, argv)), "argv", argv, "text without NUL")
+        _require(_is_text(value), "env", f"{key}={value}", "Use text without NUL characters.")
+    _require(all(map(_is_text, argv)), "argv", argv, "Use text without NUL characters.")
 
 
 def _is_text(word: str) -> bool:
@@ -373,4 +398,4 @@ def _is_text(word: str) -> bool:
 
 def _require(holds: object, field: str, value: object, right: str) -> None:
     if not holds:
-        raise SpecError(f"{field} is {value!r}; it should be {right}")
+        raise SpecError(f"{field}: {value!r} is not valid. {right}")

@@ -14,9 +14,9 @@ KILLED = f"was killed by signal {SIGKILL:d}"
 
 def not_started(name: str, ending: Exit) -> StartError:
     """Return the error for a container that ended before its command began. A short node is not the job's fault."""
-    why = ending.error or "ended before its command ran"
+    why = ending.error or "it exited before its command ran"
     if ending.killed_for_others or (KILLED in why and not ending.oom_killed):
-        error = StartError(name, "the node had no memory left for its set-up")
+        error = StartError(name, "the node ran out of memory during its setup")
         error.__cause__ = OSError(errno.ENOMEM, why)
         return error
     return StartError(name, why)

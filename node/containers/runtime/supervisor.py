@@ -47,8 +47,8 @@ def build(cache: Path, compilers: Sequence[str] = COMPILERS) -> tuple[str, ...]:
     binary = compiled(SOURCE, cache, compilers)
     if binary is None:
         raise UnavailableError(
-            "tasks can't be supervised here: there is neither a C compiler that works nor a package's programs; "
-            "install gcc and libc6-dev"
+            "Cannot run tasks: this host has neither a working C compiler nor Fofoca's prebuilt helper programs. "
+            "Install gcc and libc6-dev."
         )
     return (str(binary),)
 

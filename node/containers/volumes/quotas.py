@@ -69,12 +69,17 @@ class Rooms(SharedMap[RoomEntry]):
 
     def check(self, name: str, room: VolumeRoom) -> None:
         """Raise InvalidSpec for what makes no sense, Busy for one too many."""
-        require(1 << 20 <= room.size_bytes_max <= BYTES_MAX, "size_bytes_max", room.size_bytes_max, "from 1M to 1P")
+        require(
+            1 << 20 <= room.size_bytes_max <= BYTES_MAX,
+            "size_bytes_max",
+            room.size_bytes_max,
+            "Use a size between 1M and 1P.",
+        )
         check_setting(
             f"partition/{name}", Partition(constraints=room.constraints, users=room.users, accounts=room.accounts)
         )
         if name not in self._entries and len(self._entries) >= ROOMS_MAX:
-            raise Busy(f"{ROOMS_MAX:,} names of {KIND}/NAME have been set; take one of those")
+            raise Busy(f"The limit of {ROOMS_MAX:,} names for {KIND}/NAME has been reached. Reuse an existing name.")
 
 
 def why_full(
@@ -82,14 +87,14 @@ def why_full(
 ) -> str:
     """Say why a user gets no further volume on a node with these rooms; "" if one of them has space. `taken`: by each
     user's volumes there."""
-    why = f"operators allow {owner} no volumes there (fofoca settings set {KIND}/NAME)"
+    why = f"user {owner} has no volume quota there (an operator can run `fofoca settings set {KIND}/NAME`)"
     for room in (each for each in rooms if each.is_for(owner, settings)):
         own, most = taken.get(owner, 0), room.size_bytes_max
         together = sum(size for user, size in taken.items() if room.is_for(user, settings))
         if own >= most // OWNERS_SHARE:
-            why = f"the volumes of {owner} there take {own >> 20} MiB of {most // OWNERS_SHARE >> 20}"
+            why = f"the volumes of {owner} there use {own >> 20} of {most // OWNERS_SHARE >> 20} MiB"
         elif together >= most:
-            why = f"the volumes of all users there take {together >> 20} MiB of {most >> 20}"
+            why = f"the volumes of all users there use {together >> 20} of {most >> 20} MiB"
         else:
             return ""
     return why

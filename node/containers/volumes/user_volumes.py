@@ -104,13 +104,13 @@ class OwnVolumes:
         if not names or not _providers(machine):
             return {}
         if "" in names:
-            raise InvalidValue("files.volumes.folder", "", "expected the name of a volume, such as own/data")
+            raise InvalidValue("files.volumes.folder", "", "Specify the name of a volume, such as own/data.")
         if not self._is_refreshed and not all(self.book.node_of(owner, name) for name in names):
             await self._refresh()
         nodes = {name: self.book.node_of(owner, name) or planned.get(name, "") for name in names}
         if len(known := sorted({node for node in nodes.values() if node})) > 1:
             where = ", ".join(f"{name} is on {node}" for name, node in nodes.items() if node)
-            raise InvalidValue("files.volumes", where, "expected volumes that lie on one node")
+            raise InvalidValue("files.volumes", where, "All of a job's volumes must be on the same node.")
         new = [name for name, node in nodes.items() if not node]
         if not new:
             return {}
@@ -143,14 +143,14 @@ class OwnVolumes:
                     self._check_room(owner)
             node = self.book.node_of(owner, name) or await self._claim(owner, name, me)
             if node != me:
-                raise NotNow(f"its volume {name} lies on {node} now")
+                raise NotNow(f"its volume {name} is now on {node}")
             if (entry := self.book.get(owner, name)) is not None and self._report_if_missing(entry):
                 raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {_describe_missing(entry)}")
         settings = self._settings()
         rooms = [each.size_bytes_max for each in self._rooms_here() if each.is_for(owner, settings)]
         if names and rooms and self._bounded.get(owner) != (most := max(rooms) // OWNERS_SHARE):
             if not await trio.to_thread.run_sync(make_bounded, self._folder / owner, most):
-                log.info("the file system does not bound a user's volumes", owner=owner)
+                log.info("the file system does not enforce a quota on a user's volumes", owner=owner)
             self._bounded[owner] = most
 
     async def mark_created(self, owner: str, spec: JobSpec) -> None:
@@ -207,7 +207,7 @@ class OwnVolumes:
             else:
                 return node
         if why:
-            raise NotNow(f"no node has room for a new volume of {owner}'s: {why}")
+            raise NotNow(f"No node has quota left for a new volume of user {owner}: {why}")
         return ""
 
     async def _claim(self, owner: str, name: str, node: str) -> str:
@@ -220,7 +220,7 @@ class OwnVolumes:
                 await self._others.take(decode(answer))
                 break
             except PeerError as error:
-                log.info("a volume is settled without the node that should", keeper=keeper, why=str(error))
+                log.info("assigning a volume without its arbiter node", keeper=keeper, why=str(error))
         return self.book.node_of(owner, name) or node
 
     # --- what nodes tell each other
@@ -328,7 +328,7 @@ class OwnVolumes:
                 try:
                     await self._set_aside_if_superseded(place)
                 except OSError as error:
-                    log.warning("a superseded volume can't be set aside", folder=str(place), why=str(error))
+                    log.warning("cannot rename a superseded volume", folder=str(place), why=str(error))
             await self._reconcile({f"{each.parent.name}/{each.name}" for each in places})
             with self._rest:
                 self.sizes = await trio.to_thread.run_sync(_sizes, self._folder, abandon_on_cancel=True)
@@ -350,8 +350,12 @@ class OwnVolumes:
         await self._others.take((entry,))  # first: a folder without an entry would be seen by nobody
         await trio.to_thread.run_sync(rename_in_place, place, entry.name)
         there = self.book.node_of(owner, name)
-        why = f"was made twice, and is the one on {there}" if there else f"was deleted while {me} had files of it"
-        text = f"the volume {name} {why}; the files on {me} are the volume {entry.name} now"
+        why = (
+            f"was created twice, and the one on {there} is used"
+            if there
+            else f"was deleted while {me} still had its files"
+        )
+        text = f"volume {name} {why}; the files on {me} are now volume {entry.name}"
         self._notify([Notice(NoticeKind.VOLUME_RENAMED, text, node=me, owner=owner)])
         await self._others.tell_all(entry)
 
@@ -401,7 +405,7 @@ def _flush_existing(root: Path, entries: Iterable[OwnVolume]) -> list[OwnVolume]
 def _as_own(volume: Volume, project: str) -> Volume:
     """Return `data` as a folder of OWN, which Compose's projects have each for themselves; InvalidValue."""
     if NAME.fullmatch(volume.name) is None:
-        expected = "expected a volume's name of 1 to 32 small letters, digits, _ and -, such as data"
+        expected = "Use 1 to 32 lowercase letters, digits, underscores or hyphens, such as data."
         raise InvalidValue("files.volumes.name", volume.name, expected)
     name = f"{project}_{volume.name}" if project else volume.name
     return replace(volume, name=OWN, folder="/".join(filter(None, (name, volume.folder))))

@@ -61,7 +61,7 @@ class BusyEndpoint:
                 with trio.move_on_after(REQUEST_TIMEOUT_S):
                     await stream.send_all(await self._answer(stream))
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as error:
-            log.debug("a container went away", why=str(error))
+            log.debug("a container closed its connection", why=str(error))
         finally:
             self._slots.release()
 
@@ -81,20 +81,20 @@ class BusyEndpoint:
     async def _busy(self, address: str, key: str, for_s: float) -> None:
         allocation = self._owner_of(address.removeprefix("::ffff:"))
         if allocation is None:
-            raise NotFound("this address is no container's")
+            raise NotFound("The request does not come from a container's address.")
         view = await self._sites.show(key)
         if view.job != allocation.job:
-            raise UnknownSite(f"no site {key} of this container")
+            raise UnknownSite(f"This container does not belong to a site named {key}.")
         await self._sites.busy(key, for_s)
 
 
 async def _request(stream: BufferedStream) -> tuple[Head, bytes]:
     head = await take_head(stream)
     if head is None:
-        raise Malformed("the connection ended")
+        raise Malformed("the connection was closed")
     length = head.length()
     if length > BODY_BYTES_MAX:
-        raise TooLarge(f"the body may have {BODY_BYTES_MAX:,} bytes")
+        raise TooLarge(f"The request body exceeds the limit of {BODY_BYTES_MAX:,} bytes.")
     return head, await take_body(stream, length)
 
 
@@ -102,9 +102,9 @@ def _key(head: Head) -> str:
     method, _, rest = head.line.partition(" ")
     path = rest.partition(" ")[0]
     if not (path.startswith(PREFIX) and path.endswith(SUFFIX) and "/" not in path[len(PREFIX) : -len(SUFFIX)]):
-        raise NotFound("containers may ask for /v1/sites/KEY/busy alone")
+        raise NotFound("Containers can request only /v1/sites/KEY/busy on this port.")
     if method != "POST":
-        raise Refused(405, "method-not-allowed", f"{method[:20]} is not possible here; possible: POST")
+        raise Refused(405, "method-not-allowed", f"The method {method[:20]} is not allowed here. Use POST.")
     return path[len(PREFIX) : -len(SUFFIX)]
 
 
@@ -112,7 +112,7 @@ def _read(body: bytes) -> Busy:
     try:
         return _decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise InvalidValue("body", "(not shown)", f'expected {{"for_s": 600}}: {error}') from None
+        raise InvalidValue("body", "(not shown)", f'Send a body such as {{"for_s": 600}} ({error}).') from None
 
 
 def _written(refusal: Refused) -> bytes:
@@ -126,4 +126,4 @@ async def open_busy_endpoint(endpoint: BusyEndpoint, hosts: Iterable[str], port:
     except OSError as error:
         if error.errno not in (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES):
             raise
-        log.error("containers can't say that they are busy", port=port, why=error.strerror)
+        log.error("cannot listen for busy reports from containers", port=port, why=error.strerror)

@@ -111,7 +111,7 @@ DEMO = App(
              "hello from $(hostname)\nhost $FOFOCA_SITE_HOST\nsite $FOFOCA_SITE\n"
              "instance ${FOFOCA_SITE##*:}\nnode $FOFOCA_NODE\n"
              "job $FOFOCA_JOB_ID, attempt $FOFOCA_ATTEMPT\nEOF\n"],
-    about="A tiny web server on busybox, to try the door with",
+    about="A tiny busybox web server for trying out the gateway",
     options={"port": ["8080", ANY_NUMBER]},
     memory="16M",
     cpu="50m",
@@ -147,16 +147,16 @@ class Catalogue:
         app = self._apps.get(name)
         if app is None:
             raise NotFound(
-                f"no application {shorten(name)}; the catalogue of this node has: {', '.join(self.names())}. Operators "
-                "describe applications in the file that door.catalogue names (docs/door.md, `fofoca app check FILE`); "
-                "to try the door, ask for demo;port=8080"
+                f"Application {shorten(name)} is not in this node's catalogue, which has: {', '.join(self.names())}. "
+                "An operator can add it to the file that door.catalogue names, and verify it with `fofoca app check "
+                "FILE`. To try the gateway, request demo;port=8080."
             )
         return app
 
     def choose(self, text: str, field: str = "application") -> Chosen:
         """Read `NAME;OPTION=VALUE;...`; NotFound, InvalidValue."""
         if len(text) > APPLICATION_LENGTH_MAX:
-            raise InvalidValue(field, text, f"expected at most {APPLICATION_LENGTH_MAX} characters")
+            raise InvalidValue(field, text, f"Use at most {APPLICATION_LENGTH_MAX} characters.")
         name, *pairs = (part.strip() for part in text.split(";"))
         app = self.get(name)
         options = {option: values[0] for option, values in app.options.items()}
@@ -164,13 +164,13 @@ class Catalogue:
             option, equals, value = pair.partition("=")
             if not equals or option not in app.options:
                 known = ", ".join(app.options) or "none"
-                raise InvalidValue(field, pair, f"expected OPTION=VALUE; {name} has the options: {known}")
+                raise InvalidValue(field, pair, f"Use OPTION=VALUE. The options of {name} are: {known}.")
             if not _allowed(value, app.options[option]):
-                raise InvalidValue(field, pair, f"expected {option} to be {_choice(app.options[option])}")
+                raise InvalidValue(field, pair, f"The option {option} must be {_choice(app.options[option])}.")
             options[option] = value
         chosen = Chosen(name, app, options)
         if not 1 <= chosen.port <= PORT_MAX:
-            raise InvalidValue(field, text, f"expected a port from 1 to {PORT_MAX}")
+            raise InvalidValue(field, text, f"Use a port from 1 to {PORT_MAX}.")
         return chosen
 
 
@@ -194,13 +194,17 @@ def read_apps(path: str | Path) -> dict[str, App]:
     try:
         tables = msgspec.convert(read_toml(path, BYTES_MAX), _File).app
     except OSError as error:
-        raise InvalidConfig("door.catalogue", str(path), f"cannot be read: {error.strerror}") from None
+        raise InvalidConfig("door.catalogue", str(path), f"The file cannot be read: {error.strerror}.") from None
     except BadText as error:
         raise InvalidConfig("door.catalogue", str(path), str(error)) from None
     except msgspec.ValidationError as error:
         raise InvalidConfig("door.catalogue", str(path), ": ".join(field_fault(error))) from None
     if len(tables) > APPLICATIONS_MAX:
-        raise InvalidConfig("door.catalogue", str(path), f"has {len(tables)} applications; at most {APPLICATIONS_MAX}")
+        raise InvalidConfig(
+            "door.catalogue",
+            str(path),
+            f"The file has {len(tables)} applications, and the limit is {APPLICATIONS_MAX}.",
+        )
     apps = {name: _app(name, table) for name, table in tables.items()}
     for name, app in apps.items():
         for field, value, expected in problems(name, app):
@@ -222,16 +226,26 @@ def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
     """Return what is wrong with an application: (field, value, what would be right)."""
     wrong: list[tuple[str, Any, str]] = []
     if _NAME.fullmatch(name) is None:
-        wrong.append(("name", name, "use small letters, digits, '.', '_' and '-'"))
+        wrong.append(("name", name, "Use lowercase letters, digits, '.', '_' and '-'."))
     for option, values in app.options.items():
         if _NAME.fullmatch(option) is None or not values or values[0] == ANY_NUMBER:
-            wrong.append((f"options.{option}", values, "a name, and its values, the default first"))
-        wrong += [(f"options.{option}", value, "letters, digits and . _ + -") for value in values
+            wrong.append(
+                (
+                    f"options.{option}",
+                    values,
+                    "Give the option a lowercase name and a list of values, with the default first.",
+                )
+            )
+        wrong += [(f"options.{option}", value, "Use letters, digits, '.', '_', '+' and '-'.") for value in values
                   if value != ANY_NUMBER and _VALUE.fullmatch(value) is None]  # fmt: skip
     for field, text in (("image", app.image), *(("command", word) for word in app.command),
                         *(("cron", word) for word in app.cron), ("cron_every", app.cron_every),
                         *((f"env.{key}", value) for key, value in app.env.items())):  # fmt: skip
-        wrong += [(field, text, f"{{{each}}} is no option") for each in _FIELD.findall(text) if each not in app.options]
+        wrong += [
+            (field, text, f"The placeholder {{{each}}} is not an option of this application.")
+            for each in _FIELD.findall(text)
+            if each not in app.options
+        ]
     for field, parse in (("memory", parse_size), ("cpu", parse_cpu), ("idle", parse_duration),
                          ("frozen", parse_duration), ("ready_timeout", parse_duration),
                          ("health_interval", parse_duration), ("answer_timeout", parse_duration),
@@ -241,13 +255,13 @@ def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
                 parse(text, field)
         except InvalidValue as error:
             wrong.append((field, error.value, error.expected))
-    wrong += [(field, path, "a path such as /health, without blanks")
+    wrong += [(field, path, "Use a path without spaces, such as /health.")
               for field, path in (("ready_path", app.ready_path), ("health_path", app.health_path))
               if path and _PATH.fullmatch(path) is None]  # fmt: skip
     wrong += _wrong_cron(_by_default(app, app.cron_every))
     port = _by_default(app, str(app.port))
     if not port.isdigit() or not 1 <= int(port) <= PORT_MAX:
-        wrong.append(("port", app.port, "a port from 1 to 65535, or {option}"))
+        wrong.append(("port", app.port, "Use a port from 1 to 65535, or a placeholder such as {option}."))
     return wrong
 
 
@@ -262,7 +276,7 @@ def _wrong_cron(every: str) -> list[tuple[str, Any, str]]:
     except InvalidValue as error:
         return [("cron_every", error.value, error.expected)]
     return (
-        [("cron_every", every, f"expected {CRON_S_MIN:g}s or more, or 0 for never")] if 0 < seconds < CRON_S_MIN else []
+        [("cron_every", every, f"Use {CRON_S_MIN:g}s or more, or 0 to disable it.")] if 0 < seconds < CRON_S_MIN else []
     )
 
 
@@ -280,9 +294,9 @@ async def follow(catalogue: Catalogue, path: str | None) -> None:
         try:
             catalogue.take(read_apps(path))
         except InvalidConfig as error:
-            log.error("the catalogue stays as it was", why=str(error))
+            log.error("cannot reload the application catalogue; keeping the previous one", why=str(error))
         else:
-            log.info("the catalogue was read again", applications=len(catalogue.names()))
+            log.info("reloaded the application catalogue", applications=len(catalogue.names()))
 
 
 def _state(path: str) -> tuple[int, int, int] | None:

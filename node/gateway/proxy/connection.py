@@ -99,7 +99,7 @@ class Connection:
             with trio.fail_after(config.head_timeout_s):
                 head = await self._stream.head(config.head_bytes_max)
         except trio.TooSlowError:
-            raise Refused(408, "slow", "the request's head did not come in time (door.head_timeout_s)") from None
+            raise Refused(408, "slow", "The request headers did not arrive in time (door.head_timeout_s).") from None
         if head is None:
             raise ClientGone
         return head
@@ -128,7 +128,7 @@ class Connection:
             return False
         mode = request.fields.get(MODE, self._state.config.mode).lower()
         if mode not in MODES:
-            raise Refused(400, "invalid-value", f"X-Fofoca-Door: {mode} is not valid; expected answer or forward")
+            raise Refused(400, "invalid-value", f"X-Fofoca-Door: {mode!r} is not valid. Use answer or forward.")
         return mode == "answer"
 
     async def _first_chunks(self, request: Request, body: Body) -> bytes:
@@ -138,7 +138,7 @@ class Connection:
         try:
             first = await self._stream.piece(body, self._state.config.stall_timeout_s)
         except trio.TooSlowError:
-            raise Refused(408, "slow", "the request's body made no progress (door.stall_timeout_s)") from None
+            raise Refused(408, "slow", "The request body stalled for too long (door.stall_timeout_s).") from None
         except BackendFailed:
             raise ClientGone from None
         if len(first) > self._state.config.body_bytes_max:

@@ -51,4 +51,4 @@ async def connect(address: BackendAddress, timeout_s: float) -> DoorStream:
         with trio.fail_after(timeout_s):
             return DoorStream(await connected(address.host, address.port))
     except trio.TooSlowError:
-        raise TimeoutError(f"no connection within {timeout_s:g} s") from None
+        raise TimeoutError(f"connection timed out after {timeout_s:g} s") from None

@@ -106,7 +106,7 @@ class Exchange(msgspec.Struct):
         except BackendFailed:
             raise ClientGone from None
         except trio.TooSlowError:
-            raise Refused(408, "slow", "the request's body made no progress (door.stall_timeout_s)") from None
+            raise Refused(408, "slow", "The request body stalled for too long (door.stall_timeout_s).") from None
 
     async def _to_backend(self, data: bytes) -> bool:
         """Send; False where the backend takes no more, which it may do after it answered."""
@@ -133,7 +133,7 @@ class Exchange(msgspec.Struct):
                 return
             if self.request.minor:
                 await self._to_client(answer_head(self.request, answer, [], keep=True))
-        raise BackendFailed(f"it sent {INTERIM_ANSWERS_MAX} answers that are none")
+        raise BackendFailed(f"it sent {INTERIM_ANSWERS_MAX} interim responses without a final one")
 
     async def _answer(self) -> Answer:
         return read_answer(await self._answer_bytes(), self.request.method)
@@ -145,13 +145,16 @@ class Exchange(msgspec.Struct):
             with trio.CancelScope(deadline=min(self._due_s, trio.current_time() + SLOW_S)) as self._waiting:
                 return await self._head()
             if trio.current_time() >= self._due_s:
-                why = "the application did not begin an answer in time (its answer_timeout, or door.answer_timeout_s)"
+                why = (
+                    "The application did not start its response in time (the application's answer_timeout, or "
+                    "door.answer_timeout_s)."
+                )
                 raise Refused(504, "slow-backend", why)
             if await self.moved():
                 moved_s = min(moved_s, trio.current_time())
             if trio.current_time() - moved_s >= (0.0 if self.repeatable else MOVED_S):
                 self.nothing_came = not self.backend.buffer and not self.status
-                raise BackendFailed("its container is gone, another one has taken its place")
+                raise BackendFailed("its container was replaced")
 
     @property
     def repeatable(self) -> bool:
@@ -162,10 +165,10 @@ class Exchange(msgspec.Struct):
         try:
             head = await self.backend.lax_head(ANSWER_HEAD_BYTES_MAX)
         except Refused as error:
-            raise BackendFailed(f"its answer is not HTTP/1.1: {error.detail}") from None
+            raise BackendFailed(f"its response is not valid HTTP/1.1: {error.detail}") from None
         if head is None:
             self.nothing_came = not self.backend.buffer and not self.status
-            raise BackendFailed("it closed the connection without an answer")
+            raise BackendFailed("it closed the connection without a response")
         return head
 
     async def _pass_on(self, answer: Answer) -> None:
@@ -198,13 +201,13 @@ class Exchange(msgspec.Struct):
         try:
             return await self.backend.piece(body, self.answer_timeout_s)
         except trio.TooSlowError:
-            raise BackendFailed("its answer made no progress (answer_timeout, or door.answer_timeout_s)") from None
+            raise BackendFailed("its response stalled (answer_timeout, or door.answer_timeout_s)") from None
         except Refused as error:
-            raise BackendFailed(f"its answer is not HTTP/1.1: {error.detail}") from None
+            raise BackendFailed(f"its response is not valid HTTP/1.1: {error.detail}") from None
 
     async def _switch(self, answer: Answer) -> None:
         if not self.request.websocket:
-            raise BackendFailed("it changed the protocol without being asked to")
+            raise BackendFailed("it switched protocols without an upgrade request")
         await self._to_client(answer_head(self.request, answer, self.marks, keep=True))
         self.status = 101
         self.tunnel = True
@@ -217,4 +220,8 @@ class Exchange(msgspec.Struct):
 
 
 def body_too_large(config: DoorSection) -> Refused:
-    return Refused(413, "too-large", f"the request's body passes {config.body_bytes_max:,} bytes (door.body_bytes_max)")
+    return Refused(
+        413,
+        "too-large",
+        f"The request body exceeds the limit of {config.body_bytes_max:,} bytes (door.body_bytes_max).",
+    )

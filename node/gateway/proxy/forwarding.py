@@ -92,7 +92,9 @@ class Forwarding:
                     self._state.metrics.retried += 1
                     continue
                 if not exchange.status:
-                    raise Refused(502, "backend", f"the application at {host_and_port(view)} failed: {error}") from None
+                    raise Refused(
+                        502, "backend", f"The application at {host_and_port(view)} failed: {error}."
+                    ) from None
                 return self._cut()
             except Refused:
                 if not exchange.status:
@@ -107,7 +109,7 @@ class Forwarding:
             if exchange.tunnel:
                 await self._tunnel(backend)
             return exchange.client_lasts
-        raise AssertionError("the last try neither succeeded nor failed")
+        raise AssertionError("the last attempt neither succeeded nor failed")
 
     def _exchange(self, backend: DoorStream, view: SiteView, cold_ms: float | None) -> Exchange:
         forward_request, config = self._forward_request, self._state.config
@@ -181,7 +183,7 @@ class Forwarding:
                 left_s = max(CONNECT_PAUSE_S, until_s - trio.current_time())
                 return await connect(before, min(CONNECT_TRY_S, left_s)), view
             except OSError as error:
-                why = f"{host_and_port(view)} takes no connections: {error.strerror or error}"
+                why = f"{host_and_port(view)} does not accept connections: {error.strerror or error}"
             await trio.sleep(CONNECT_PAUSE_S)
             if trio.current_time() >= until_s:
                 view = await self._state.activator.unready(view, ask, why)
@@ -193,7 +195,7 @@ class Forwarding:
             if address_of(view) != before:
                 until_s = trio.current_time() + config.connect_timeout_s
             elif trio.current_time() >= held_until_s:
-                raise Refused(503, "unreachable", f"site {view.key} can't be reached: {why}", retry_s=STARTING_RETRY_S)
+                raise Refused(503, "unreachable", f"Site {view.key} is unreachable: {why}.", retry_s=STARTING_RETRY_S)
 
 
 async def tunnel(client: DoorStream, backend: DoorStream, idle_s: float, stall_s: float) -> None:

@@ -132,24 +132,24 @@ class Chunked:
 
     def _trailer(self, line: bytes) -> None:
         if line and _TRAILER.fullmatch(line) is None:
-            raise malformed("a trailer is no field")
+            raise malformed("a trailer is not a valid header field")
         self._put_aside(len(line))
         self.done = not line
 
     def _put_aside(self, count: int) -> None:
         self._aside += count
         if self._aside > EXTENSION_BYTES_MAX:
-            raise malformed(f"extensions and trailers of chunks pass {EXTENSION_BYTES_MAX:,} bytes")
+            raise malformed(f"chunk extensions and trailers exceed {EXTENSION_BYTES_MAX:,} bytes")
 
 
 def _line(buffer: bytearray, length_max: int) -> bytes | None:
     end = buffer.find(b"\n", 0, length_max + 2)
     if end < 0:
         if len(buffer) > length_max + 1:
-            raise malformed(f"a line between chunks passes {length_max} bytes")
+            raise malformed(f"a line between chunks exceeds {length_max} bytes")
         # A CR that no LF follows ends nothing, and would be waited for in vain.
         if b"\r" in buffer[:-1]:
-            raise malformed("a line between chunks has a lone CR")
+            raise malformed("a line between chunks contains a bare CR")
         return None
     line = bytes(buffer[: end + 1])
     del buffer[: end + 1]

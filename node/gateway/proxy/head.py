@@ -117,14 +117,14 @@ def read_request(head: bytes, fields_max: int, *, needs_host: bool = True) -> Re
         raise malformed("the request line is not `METHOD TARGET HTTP/1.1`")
     method, target, version = match[1], match[2], match[3]
     if version not in ("1.0", "1.1"):
-        raise Refused(505, "version", f"HTTP/{version} is not spoken here; HTTP/1.1 is")
+        raise Refused(505, "version", f"HTTP/{version} is not supported. Use HTTP/1.1.")
     if len(target) > TARGET_LENGTH_MAX:
-        raise Refused(414, "too-large", f"the request's target passes {TARGET_LENGTH_MAX:,} characters")
+        raise Refused(414, "too-large", f"The request target exceeds {TARGET_LENGTH_MAX:,} characters.")
     minor = int(version[2])
     target, host = _place(method, target, fields, needs_host=needs_host or minor == 1)
     length = _request_length(fields, minor)
     if fields.get("expect", "100-continue").lower() != "100-continue":
-        raise Refused(417, "expectation", "nothing but 100-continue can be expected")
+        raise Refused(417, "expectation", "The only supported Expect value is 100-continue.")
     return Request(method, target, minor, host, fields, length)
 
 
@@ -134,11 +134,11 @@ def read_answer(head: bytes, method: str) -> Answer:
         line, fields = _read(head, ANSWER_FIELDS_MAX)
         match = _ANSWER.fullmatch(line)
         if match is None:
-            raise malformed("the status line is none")
+            raise malformed("the status line is invalid")
         minor, status = int(match[1]), int(match[2])
         length = _declared_length(fields)
     except Refused as error:
-        raise BackendFailed(f"its answer is not HTTP/1.1: {error.detail}") from None
+        raise BackendFailed(f"its response is not valid HTTP/1.1: {error.detail}") from None
     if method == "HEAD" or status < 200 or status in (204, 304):
         length = 0
     elif length is None:
@@ -149,7 +149,7 @@ def read_answer(head: bytes, method: str) -> Answer:
 def _read(head: bytes, fields_max: int) -> tuple[str, Fields]:
     count = head.count(b"\r\n")
     if count > fields_max:
-        raise Refused(431, "too-large", f"the head has {count} fields; at most {fields_max} are taken")
+        raise Refused(431, "too-large", f"The message has {count} header fields, and the limit is {fields_max}.")
     try:
         line, fields = read_head(head)
     except Malformed as error:
@@ -161,13 +161,13 @@ def _place(method: str, target: str, fields: Fields, *, needs_host: bool) -> tup
     """Return target and host of a request, which must agree where both name a host."""
     hosts = fields.values("host")
     if (hosts or needs_host) and (len(hosts) != 1 or _HOST.fullmatch(hosts[0]) is None):
-        raise malformed("exactly one field Host with the name of a host is needed")
+        raise malformed("the request needs exactly one valid Host header")
     if absolute := _ABSOLUTE.fullmatch(target):
         if hosts and absolute[1].lower() != hosts[0].lower():
-            raise malformed("the target and the field Host name different hosts")
+            raise malformed("the request target and the Host header name different hosts")
         target = absolute[2] if absolute[2].startswith("/") else "/" + absolute[2]
     elif not target.startswith("/") and not (target == "*" and method == "OPTIONS"):
-        raise malformed("the target is neither a path nor a URL; tunnels (CONNECT) are not made")
+        raise malformed("the target is neither a path nor a URL (CONNECT is not supported)")
     if "#" in target:
         raise malformed("the target has a fragment")
     return target, hosts[0] if hosts else ""
@@ -176,21 +176,21 @@ def _place(method: str, target: str, fields: Fields, *, needs_host: bool) -> tup
 def _request_length(fields: Fields, minor: int) -> Length:
     length = _declared_length(fields)
     if length == CHUNKED and minor == 0:
-        raise malformed("HTTP/1.0 knows no chunks")
+        raise malformed("HTTP/1.0 does not support chunked encoding")
     return 0 if length is None else length
 
 
 def _declared_length(fields: Fields) -> Length | None:
     codings, lengths = fields.values("transfer-encoding"), fields.values("content-length")
     if codings and lengths:
-        raise malformed("both Content-Length and Transfer-Encoding are there")
+        raise malformed("the message has both Content-Length and Transfer-Encoding")
     if codings:
         if len(codings) > 1 or codings[0].lower() != "chunked":
-            raise malformed("the one Transfer-Encoding that is taken is `chunked`, said once")
+            raise malformed("the only supported Transfer-Encoding is a single `chunked`")
         return CHUNKED
     if not lengths:
         return None
     length = read_length(", ".join(lengths))
     if length is None:
-        raise malformed("Content-Length is not one whole number")
+        raise malformed("Content-Length is not a single whole number")
     return length

@@ -30,11 +30,11 @@ class ConcurrencyLimits:
     def slot(self, key: str, owner: str | None = None) -> Iterator[None]:
         """Take a place while the context lasts; Refused if all are taken, or the owner has its share already."""
         if self.count >= self._all_max:
-            raise _full(f"{self._subject}: {self.count} in all", self._setting)
+            raise _full(f"{self._subject}: {self.count} in total", self._setting)
         if self._taken[key] >= self._each_max:
             raise _full(f"{self._subject}: {self._taken[key]} for {key}", self._each_setting)
         if owner is not None and not may_have_more(self._by_owner[owner], self.count, self._all_max):
-            raise _full(f"{self._subject}: {self._by_owner[owner]} for one user, {self.count} in all", self._setting)
+            raise _full(f"{self._subject}: {self._by_owner[owner]} for one user, {self.count} in total", self._setting)
         self._taken[key] += 1
         self._by_owner[owner or ""] += 1
         self.count += 1
@@ -49,4 +49,6 @@ class ConcurrencyLimits:
 
 
 def _full(limited: str, setting: str) -> Refused:
-    return Refused(503, "busy", f"{limited}, as many as {setting} allows; come again", retry_s=FULL_RETRY_S)
+    return Refused(
+        503, "busy", f"Too many {limited}. The limit is set by {setting}. Try again shortly.", retry_s=FULL_RETRY_S
+    )

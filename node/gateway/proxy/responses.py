@@ -27,14 +27,14 @@ CERTIFICATE_PATH = "/certificate"
 REFRESH_S_MAX = 30
 STARTING = "starting"
 FOR_VISITORS = {
-    404: "There is no site of this name here.",
+    404: "No site is hosted at this address.",
     408: "The request took too long to arrive.",
     413: "The request is too large.",
     414: "The address is too long.",
-    431: "The request's headers are too large; it may help to remove this site's cookies.",
-    502: "The site failed to answer.",
-    503: "The site is not available just now.",
-    504: "The site took too long to answer.",
+    431: "The request headers are too large. Deleting this site's cookies may help.",
+    502: "The site did not respond correctly.",
+    503: "The site is temporarily unavailable.",
+    504: "The site took too long to respond.",
 }
 """What visitors are told, by status: nothing of addresses, nodes, settings, or what an application has printed."""
 
@@ -128,7 +128,7 @@ def _is_address(host: str) -> bool:
 def of_certificate(domain: str, known: bool) -> DoorResponse:
     """Return whether a certificate may be had for a host name: where a site answers for it."""
     if not known:
-        unknown = Refused(404, "unknown-host", f"no site answers for {domain or 'no name at all'}")
+        unknown = Refused(404, "unknown-host", f"No site serves the host {domain!r}.")
         return of_refusal(unknown, None, explained=True)
     return DoorResponse(200, ["Content-Type: text/plain"], b"a site answers for it\n")
 
@@ -153,8 +153,8 @@ def _takes_pages(request: Request) -> bool:
 
 def _for_visitors(refusal: Refused) -> str:
     if refusal.kind == STARTING:
-        return "The site is being started."
-    return FOR_VISITORS.get(refusal.status, "The request can't be served.")
+        return "The site is starting."
+    return FOR_VISITORS.get(refusal.status, "The request cannot be served.")
 
 
 def _page(refusal: Refused, line: str, retry: list[str], *, refreshes: bool) -> DoorResponse:
@@ -164,7 +164,7 @@ def _page(refusal: Refused, line: str, retry: list[str], *, refreshes: bool) -> 
         refresh=f'<meta http-equiv="refresh" content="{refresh_s}">' if refreshes else "",
         sign="<i></i>" if starting else "",
         title="Starting" if starting else refusal.title,
-        line=html.escape(line) + (f" This page asks again in {refresh_s} s." if refreshes else ""),
+        line=html.escape(line) + (f" This page reloads in {refresh_s} s." if refreshes else ""),
     )
     lines = [
         "Content-Type: text/html; charset=utf-8",

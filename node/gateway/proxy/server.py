@@ -50,7 +50,9 @@ async def serve(
     try:
         listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
     except OSError as error:
-        raise OSError(error.errno, f"the door can't listen on {host}:{port}: {error.strerror or error}") from None
+        raise OSError(
+            error.errno, f"The gateway cannot listen on {host}:{port}: {error.strerror or error}. Check door.listen."
+        ) from None
     server = _Server(_state_of(config, sites, catalogue, verify, metrics or DoorMetrics()))
 
     async def close_listeners() -> None:
@@ -64,7 +66,7 @@ async def serve(
             task_status.started(listeners[0].socket.getsockname()[1])
     finally:
         server.state.backends.close()
-        log.info("the door is closed", **server.state.metrics.as_dict())
+        log.info("the gateway stopped", **server.state.metrics.as_dict())
 
 
 def _state_of(
@@ -77,7 +79,7 @@ def _state_of(
         front_ends=FrontEnds(config.front_ends, verify),
         backends=BackendPool(),
         request_limits=ConcurrencyLimits(
-            "requests are carried",
+            "active requests",
             "door.connections_max",
             config.connections_max,
             "door.site_requests_max",
@@ -96,7 +98,7 @@ def slots_for(connections_max: int) -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     possible = max(1, (soft - FILES_FOR_OTHERS) // 2)
     if possible < connections_max:
-        log.warning("too few file descriptors for door.connections_max", limit=soft, connections=possible)
+        log.warning("the file descriptor limit is too low for door.connections_max", limit=soft, connections=possible)
     return min(possible, connections_max)
 
 
@@ -105,7 +107,7 @@ class _Server:
         self.state = state
         self.slots = trio.Semaphore(slots_for(state.config.connections_max))
         self._client_limits = ConcurrencyLimits(
-            "connections are open",
+            "open connections",
             "door.connections_max",
             state.config.connections_max,
             "door.client_connections_max",

@@ -59,16 +59,16 @@ IDLE_MINUTES_MAX = 7 * 24 * 60
 WEIGHT_MAX = 1000
 REQUIRED = ("x-backend", "x-user", "x-application")
 EXPECTED = {
-    "user": "a user's name: 1 to 32 small letters, digits, . _ -",
-    "domains": "names of hosts (letters, digits, - and dots), maybe with *. before, with commas between",
-    "instance": f"from 1 to {INSTANCE_MAX}",
-    "memory_mib": f"MiB, from {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}",
-    "cpu_percent": f"per cent of one core, from 1 to {CPU_PERCENT_MAX}",
-    "idle_minutes": f"minutes, more than 0, at most {IDLE_MINUTES_MAX}",
-    "weight": f"from 1 to {WEIGHT_MAX}",
-    "min_instances": f"from 0 to {INSTANCE_MAX}",
-    "home": "a path below the volume `homes`, such as pool/shimoo/home: relative, 16 parts of letters, digits, . _ + - "
-    "at most, none of them . or ..",
+    "user": "a user name of 1 to 32 lowercase letters, digits, '.', '_' or '-'",
+    "domains": "comma-separated host names (letters, digits, hyphens and dots), each optionally starting with '*.'",
+    "instance": f"a whole number from 1 to {INSTANCE_MAX}",
+    "memory_mib": f"a whole number of MiB from {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}",
+    "cpu_percent": f"a whole percentage of one core from 1 to {CPU_PERCENT_MAX}",
+    "idle_minutes": f"a number of minutes above 0 and at most {IDLE_MINUTES_MAX}",
+    "weight": f"a whole number from 1 to {WEIGHT_MAX}",
+    "min_instances": f"a whole number from 0 to {INSTANCE_MAX}",
+    "home": "a relative path in the volume `homes`, such as pool/shimoo/home, with at most 16 components of letters, "
+    "digits, '.', '_', '+' or '-', and no '.' or '..' component",
 }
 """What would be right, after `expected`."""
 
@@ -117,7 +117,7 @@ class Busy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def busy_s(busy: Busy) -> float:
     """Return for how long, in seconds; InvalidValue."""
     if not 0 < busy.for_s <= BUSY_S_MAX:
-        raise InvalidValue("for_s", busy.for_s, f"expected seconds, more than 0, at most {BUSY_S_MAX:.0f}")
+        raise InvalidValue("for_s", busy.for_s, f"Use a number of seconds above 0 and at most {BUSY_S_MAX:.0f}.")
     return busy.for_s
 
 
@@ -134,9 +134,13 @@ def from_headers(headers: Mapping[str, str]) -> SiteRequest:
             continue
         value = _read(header, field, headers[header].strip())
         if fields.setdefault(field, value) != value:
-            raise InvalidValue(_title(header), headers[header], "expected what the other spelling says, or one of both")
+            raise InvalidValue(
+                _title(header),
+                headers[header],
+                "The header is also given in its other spelling, with a different value. Send only one of them.",
+            )
     if missing := [_title(header) for header in REQUIRED if not fields.get(HEADERS[header])]:
-        raise InvalidValue(missing[0], "", "a site is asked for with X-Backend, X-User and X-Application, all three")
+        raise InvalidValue(missing[0], "", "A site request needs all of X-Backend, X-User and X-Application.")
     request = SiteRequest(**fields)  # type: ignore[arg-type]
     check(request, by_header=True)
     return request
@@ -151,24 +155,31 @@ def check(request: SiteRequest, *, by_header: bool = False) -> None:
             raise InvalidValue(names.get(field, field), str(value), expected)
 
     backend = _BACKEND.fullmatch(request.backend)
-    require(USER_NAME.fullmatch(request.user), "user", request.user, f"expected {EXPECTED['user']}")
-    require(backend, "backend", request.backend, "expected b:u:USER:INSTANCE, such as b:u:shimoo:1")
+    require(USER_NAME.fullmatch(request.user), "user", request.user, f"Use {EXPECTED['user']}.")
+    require(backend, "backend", request.backend, "Use b:u:USER:INSTANCE, such as b:u:shimoo:1.")
     assert backend is not None
-    require(backend[1] == request.user, "backend", request.backend, f"expected a backend of user {request.user}")
-    good = request.instance in (None, request.number)
-    require(good, "instance", request.instance, f"expected {request.number}, as the backend {request.backend} says")
-    require(len(request.domains) <= DOMAINS_MAX, "domains", len(request.domains), f"expected at most {DOMAINS_MAX}")
-    for domain in request.domains:
-        require(is_host(domain.removeprefix(WILDCARD)), "domains", domain, f"expected {EXPECTED['domains']}")
     require(
-        not request.realhost or is_host(request.realhost), "realhost", request.realhost, "expected the name of a host"
+        backend[1] == request.user, "backend", request.backend, f"The key must contain the user's name, {request.user}."
     )
-    require(not request.home or _FOLDER.fullmatch(request.home), "home", request.home, f"expected {EXPECTED['home']}")
+    good = request.instance in (None, request.number)
+    require(
+        good, "instance", request.instance, f"Use {request.number}, the instance number in the key {request.backend}."
+    )
+    require(
+        len(request.domains) <= DOMAINS_MAX,
+        "domains",
+        len(request.domains),
+        f"A site can have at most {DOMAINS_MAX} domains.",
+    )
+    for domain in request.domains:
+        require(is_host(domain.removeprefix(WILDCARD)), "domains", domain, f"Use {EXPECTED['domains']}.")
+    require(not request.realhost or is_host(request.realhost), "realhost", request.realhost, "Use a host name.")
+    require(not request.home or _FOLDER.fullmatch(request.home), "home", request.home, f"Use {EXPECTED['home']}.")
     for field, good in _bounded(request):
-        require(good, field, getattr(request, field), f"expected {EXPECTED[field]}")
+        require(good, field, getattr(request, field), f"Use {EXPECTED[field]}.")
     frozen = request.frozen_minutes
     good = frozen is None or 0 <= frozen <= IDLE_MINUTES_MAX
-    require(good, "frozen_minutes", frozen, f"expected minutes, from 0 to {IDLE_MINUTES_MAX}")
+    require(good, "frozen_minutes", frozen, f"Use a number of minutes from 0 to {IDLE_MINUTES_MAX}.")
 
 
 def _bounded(request: SiteRequest) -> Iterator[tuple[str, bool]]:
@@ -208,11 +219,11 @@ def _read(header: str, field: str, text: str) -> object:
         return tuple(part for part in text.split(",") if part.strip())
     if field in ("instance", "memory_mib", "cpu_percent", "weight", "min_instances"):
         if not text.isascii() or not text.isdigit() or len(text) > 10:
-            raise InvalidValue(_title(header), text, f"expected a whole number: {EXPECTED[field]}")
+            raise InvalidValue(_title(header), text, f"Use {EXPECTED[field]}.")
         return int(text)
     if field == "idle_minutes":
         if re.fullmatch(r"\d{1,6}(\.\d{1,6})?", text, re.ASCII) is None:
-            raise InvalidValue(_title(header), text, f"expected {EXPECTED[field]}")
+            raise InvalidValue(_title(header), text, f"Use {EXPECTED[field]}.")
         return float(text)
     return text
 

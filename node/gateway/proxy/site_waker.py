@@ -60,7 +60,7 @@ class Activator:
         self._load_balancer = WeightedRoundRobin()
         self._built: OrderedDict[tuple[str, ...], Site] = OrderedDict()
         self.waiting_limits = ConcurrencyLimits(
-            "requests wait", "door.waiting_max", config.waiting_max, "door.site_waiting_max", config.site_waiting_max
+            "waiting requests", "door.waiting_max", config.waiting_max, "door.site_waiting_max", config.site_waiting_max
         )
 
     async def site(self, request: Request, sender: Sender, hold: Hold) -> AwakeSite:
@@ -87,7 +87,10 @@ class Activator:
             except (UnknownSite, PeerUnreachable):
                 return await ask(wait_s)
         except UnknownSite:
-            why = f"site {view.key} is out of reach with its keeper {view.keeper}"
+            why = (
+                f"Site {view.key} is unavailable because its controller node {view.keeper} is unreachable. "
+                "Try again shortly."
+            )
             raise Refused(503, "node-unreachable", why, retry_s=STARTING_RETRY_S) from None
         except (NodeError, SchedulerError) as error:
             raise from_error(error) from None
@@ -188,7 +191,7 @@ def _site_fields(request: Request) -> dict[str, str]:
     for key, name, value in request.fields:
         if key in HEADERS:
             if key in fields:
-                raise malformed(f"{name} is there twice")
+                raise malformed(f"the header {name} occurs twice")
             fields[key] = value
     return fields
 
@@ -197,15 +200,18 @@ def not_awake(view: SiteView) -> Refused:
     retry_s = view.retry_s or STARTING_RETRY_S
     reason = f": {view.reason}" if view.reason else ""
     if view.phase is SitePhase.BROKEN:
-        detail = f"site {view.key} does not come up{reason}; the next try is in {math.ceil(retry_s)} s"
+        detail = f"Site {view.key} failed to start{reason}. The next attempt is in {math.ceil(retry_s)} s."
         return Refused(503, "broken", detail, retry_s=retry_s)
     if view.failing:
         return Refused(
-            503, "failing", f"site {view.key} does not come up so far{reason}; it is tried on", retry_s=retry_s
+            503,
+            "failing",
+            f"Site {view.key} has not started successfully yet{reason}. Fofoca keeps retrying.",
+            retry_s=retry_s,
         )
     if view.hopeless:
-        return Refused(503, "no-room", f"site {view.key} fits on no node{reason}", retry_s=HOPELESS_RETRY_S)
-    return Refused(503, "starting", f"site {view.key} is {view.phase.value}{reason}", retry_s=retry_s)
+        return Refused(503, "no-room", f"Site {view.key} does not fit on any node{reason}.", retry_s=HOPELESS_RETRY_S)
+    return Refused(503, "starting", f"Site {view.key} is {view.phase.value}{reason}.", retry_s=retry_s)
 
 
 def _unknown(host: str, instance: str) -> Refused:
@@ -213,6 +219,7 @@ def _unknown(host: str, instance: str) -> Refused:
     return Refused(
         404,
         "unknown-host",
-        f"no site{which} answers for {host} here. A front end makes one by sending X-Backend, X-User and X-Application "
-        "with a request, an operator with POST /v1/sites (docs/door.md); check also that the host is spelled right",
+        f"No site{which} serves the host {host}. Check the spelling of the host name. To create a site, send the "
+        "headers X-Backend, X-User and X-Application from a trusted reverse proxy, or call POST /v1/sites as an "
+        "operator.",
     )

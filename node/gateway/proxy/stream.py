@@ -66,7 +66,7 @@ class DoorStream(BufferedStream):
             with trio.fail_after(stall_s):
                 came = await self.more()
             if not came and (self.broke or not body.end()):
-                raise BackendFailed("the connection ended in the middle of a body")
+                raise BackendFailed("the connection was closed in the middle of a body")
         return b""
 
     async def end_sending(self) -> None:

@@ -36,10 +36,12 @@ class FrontEnds:
         token = fields.get(TOKEN)
         if token:
             if self._verify is None:
-                raise NotPermitted("X-Fofoca-Token: this node has no cluster key, so no token is good here")
+                raise NotPermitted("X-Fofoca-Token: this node has no cluster key, so it cannot verify tokens.")
             principal = self._verify(token)
             if principal.role not in _ROLES:
-                raise NotPermitted(f"X-Fofoca-Token: {principal.name} has the role {principal.role}; door is needed")
+                raise NotPermitted(
+                    f"X-Fofoca-Token: {principal.name} has the role {principal.role}. Use a token with the role door."
+                )
             return Sender(address, front_end=True)
         by_authorization = self._authorized(fields.values("authorization"))
         return Sender(address, listed or by_authorization, by_authorization)

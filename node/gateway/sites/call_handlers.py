@@ -144,7 +144,7 @@ class SiteCallHandlers:
             try:
                 claims[node] = calls.read_claim(await self._peers.call(node, calls.WHO, encode(key), CLAIM_TIMEOUT_S))
             except NodeError as error:
-                log.debug("a node does not say what it keeps", node=node, why=str(error))
+                log.debug("a node did not respond to a site claim query", node=node, why=str(error))
 
         async with trio.open_nursery() as nursery:
             for node in self._machine.keepers():
@@ -225,7 +225,7 @@ class SiteCallHandlers:
     async def _on_unready(self, door: str, payload: bytes) -> bytes:
         request = calls.read_named(payload)
         self._local_sites.known_by(door, [request.key])
-        log.info("a door finds nobody at a site's address", site=request.key, door=door, why=request.why)
+        log.info("a gateway cannot connect to a site", site=request.key, door=door, why=request.why)
         self._driver.post(SiteUnready(request.key, request.why))
         return encode(await self._answer(request.key, door, 0.0))
 
@@ -249,10 +249,10 @@ class SiteCallHandlers:
             try:
                 both = calls.read_keepings(await self._peers.call(node, calls.COMPARE, batch, CALL_TIMEOUT_S))
             except NodeError as error:
-                log.warning("a node does not say what it keeps", node=node, why=str(error))
+                log.warning("cannot compare sites with a node", node=node, why=str(error))
                 return
             if both:
-                log.info("two nodes keep sites; one gives them up", other=node, sites=len(both))
+                log.info("two nodes control the same sites; one of them releases them", other=node, sites=len(both))
                 self._driver.post(SitesKeptElsewhere(node, both))
 
     async def _on_freeze(self, keeper: str, payload: bytes) -> bytes:

@@ -98,7 +98,9 @@ def answer_of(error: SchedulerError | NodeError) -> SiteAnswer:
         case NotKept() | UnknownSite():
             kind = UNKNOWN
         case UnknownImage():
-            why = f"the application needs the image {error.value}, which no node has (`fofoca image import`)"
+            why = (
+                f"The application needs the image {error.value}, which no node has. Add it with `fofoca image import`."
+            )
             return SiteAnswer(refusal="no-image", why=why)
         case NotPossible() | NotNow():
             kind = "not-now"
@@ -123,7 +125,9 @@ def _reader(kind: type[_T]) -> Callable[[bytes], _T]:
         try:
             return decode(payload)
         except msgspec.MsgspecError as error:
-            raise InvalidValue("call", "(not shown)", f"expected a call of this version ({error})") from None
+            raise InvalidValue(
+                "call", "(not shown)", f"The call is not in a format that this release supports ({error})."
+            ) from None
 
     return read
 

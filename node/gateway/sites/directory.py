@@ -106,7 +106,7 @@ class SiteDirectory:
                 if views is None:
                     views = await self._find(host)
         if not views and self._away:
-            raise PeerUnreachable(min(self._away), f"it may keep a site that answers for {host}")
+            raise PeerUnreachable(min(self._away), f"it is unreachable and might control a site for {host}")
         return of_one_owner(host, views)
 
     def remembered(self, key: str) -> SitePhase | None:
@@ -223,8 +223,8 @@ class SiteDirectory:
                 if calls.read_answer(answer).view is not None:
                     return node
         if missing:
-            raise PeerUnreachable(missing[0], f"it does not say whether it keeps site {key}")
-        raise UnknownSite(f"no site {key}")
+            raise PeerUnreachable(missing[0], f"it did not respond, and might control site {key}")
+        raise UnknownSite(f"Site {key} not found.")
 
     async def _require_free(self, site: Site) -> None:
         """Raise NotNow if another owner's site answers for a name that a user declares, PeerUnreachable if unknown."""
@@ -233,7 +233,11 @@ class SiteDirectory:
         async def check(host: str) -> None:
             try:
                 if await self._owner_of(host) not in ("", site.owner):
-                    refusals.append(NotNow(f"another user's site answers for {host}; operators can give it to yours"))
+                    refusals.append(
+                        NotNow(
+                            f"The host name {host} belongs to another user's site. An operator can assign it to yours."
+                        )
+                    )
             except PeerUnreachable as error:
                 refusals.append(error)
 
@@ -251,7 +255,7 @@ class SiteDirectory:
             if sites := of_one_owner(name, [view for each in answers.values() for view in calls.read_views(each)]):
                 return sites[0].owner
             if silent:
-                raise PeerUnreachable(silent[0], f"it does not say whether a site of its answers for {host}")
+                raise PeerUnreachable(silent[0], f"it did not respond, and might control a site for {host}")
         return ""
 
     async def _find(self, host: str) -> tuple[SiteView, ...]:
@@ -269,7 +273,7 @@ class SiteDirectory:
             try:
                 return await self._call(node, method, payload, FIND_TIMEOUT_S)
             except NodeError as error:
-                log.debug("a keeper does not answer", keeper=node, why=str(error))
+                log.debug("a site controller did not respond", keeper=node, why=str(error))
                 return None
 
         answers = {node: each for node, each in (await of_all(nodes, ask)).items() if each is not None}
@@ -288,7 +292,7 @@ class SiteDirectory:
                 return await self._peers.call(node, method, payload, timeout_s)
         finally:
             scopes.discard(scope)
-        raise PeerUnreachable(node, "it went away meanwhile")
+        raise PeerUnreachable(node, "it became unreachable during the call")
 
     def _take(self, answer: SiteAnswer) -> SiteView:
         if answer.view is None:
@@ -322,7 +326,7 @@ class SiteDirectory:
         try:
             await self.wake(key, CALL_TIMEOUT_S)
         except NodeError as error:
-            log.warning("a site sleeps while it is used", site=key, why=str(error))
+            log.warning("cannot wake a site that froze while in use", site=key, why=str(error))
 
     def _reachable(self, site: Site) -> Site:
         """Publish the site's port where its own address would mean nothing to other nodes."""

@@ -66,7 +66,7 @@ class ImageCopies:
             await self._peers.call(node, calls.COPY, calls.encode(split_stack(image)), CALL_TIMEOUT_S)
         except NodeError as error:
             self._seen.pop((image, node), None)
-            log.debug("a node does not take a copy of an image", node=node, why=str(error))
+            log.debug("cannot request an image copy from a node", node=node, why=str(error))
 
     async def _on_copy(self, keeper: str, payload: bytes) -> bytes:
         digests = _decode(payload)
@@ -79,4 +79,4 @@ class ImageCopies:
                 try:
                     await self._fetch(digest)
                 except (ImageError, NodeError, OSError) as error:
-                    log.warning("no second copy of an image could be had", image=digest, why=str(error))
+                    log.warning("cannot fetch a second copy of an image", image=digest, why=str(error))

@@ -80,7 +80,7 @@ class LocalSites:
     async def _probe(self, action: ProbeSite) -> None:
         why = await self._probe_at(action.address, action.port, action.path, action.ready_s)
         if why:
-            log.warning("a site's container does not answer", site=action.key, container=str(action.id), why=why)
+            log.warning("a site's container is not responding", site=action.key, container=str(action.id), why=why)
             self._driver.post(SiteUnready(action.key, why, action.id))
         else:
             self._driver.post(SiteReady(action.key, action.id))
@@ -92,10 +92,10 @@ class LocalSites:
             answer = await self._set_frozen(action.node, str(action.id), frozen=True)
             use = calls.read_use(answer) if answer else None
         except PeerRefused as error:
-            log.warning("a site's container can't be frozen", site=action.key, why=error.why)
+            log.warning("cannot freeze a site's container", site=action.key, why=error.why)
             worked = False
         except NodeError as error:
-            log.debug("nobody knows whether a container is frozen", site=action.key, why=str(error))
+            log.debug("a freeze request got no response", site=action.key, why=str(error))
         self._driver.post(SiteTaskFrozen(action.key, action.id.job, worked, use))
 
     async def _thaw(self, action: ThawSiteTask) -> None:
@@ -119,7 +119,12 @@ class LocalSites:
         try:
             await self._peers.call(action.keeper, calls.MOVE, encode(action.site), CALL_TIMEOUT_S)
         except NodeError as error:
-            log.debug("a site stays for now", site=action.site.key, keeper=action.keeper, why=str(error))
+            log.debug(
+                "cannot hand over a site to another controller",
+                site=action.site.key,
+                keeper=action.keeper,
+                why=str(error),
+            )
         else:
             self._driver.post(RemoveSite(action.site.key, moved=True))
 
@@ -173,7 +178,7 @@ class LocalSites:
                     self._unsent[door].update(keys)
                     await trio.sleep(RETRY_S)
                 else:
-                    log.debug("a door was not told of sites", door=door, sites=len(keys), why=str(error))
+                    log.debug("cannot send site updates to a gateway", door=door, sites=len(keys), why=str(error))
             else:
                 tries = 0
         del self._unsent[door]

@@ -28,7 +28,7 @@ async def wait_until_ready(address: str, port: int, path: str, ready_s: float) -
             await trio.sleep(pause_s)
             pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_S_MAX)
         return ""
-    return f"nothing answers at port {port} within {ready_s:g} s of its start: {why or 'no connection'}"
+    return f"port {port} did not respond within {ready_s:g} s of the start: {why or 'no connection'}"
 
 
 async def _tried(address: str, port: int, path: str) -> str:
@@ -36,7 +36,7 @@ async def _tried(address: str, port: int, path: str) -> str:
         with trio.fail_after(CONNECT_TIMEOUT_S):
             stream = await connected(address, port)
     except trio.TooSlowError:
-        return "no connection in time"
+        return "connection timed out"
     except OSError as error:
         return os.strerror(error.errno).lower() if error.errno else str(error)
     async with stream:
@@ -46,7 +46,7 @@ async def _tried(address: str, port: int, path: str) -> str:
             with trio.fail_after(ANSWER_TIMEOUT_S):
                 return await _got(stream, address, path)
         except (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError):
-            return f"GET {path} is not answered"
+            return f"GET {path} got no response"
 
 
 async def _got(stream: trio.SocketStream, address: str, path: str) -> str:
@@ -54,5 +54,5 @@ async def _got(stream: trio.SocketStream, address: str, path: str) -> str:
     request = f"GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
     status, _ = await answered_status(stream, request.encode())
     if status is None:
-        return f"GET {path} is not answered by HTTP"
-    return "" if status < 500 else f"GET {path} is answered by {status}"
+        return f"GET {path} got a response that is not HTTP"
+    return "" if status < 500 else f"GET {path} returned status {status}"

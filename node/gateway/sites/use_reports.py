@@ -107,7 +107,7 @@ class UseReporter:
         try:
             await self._call(keeper, calls.USED, encode(reports), CALL_TIMEOUT_S)
         except NodeError as error:
-            log.debug("a keeper was not told of use", keeper=keeper, why=str(error))
+            log.debug("cannot report site activity to a controller", keeper=keeper, why=str(error))
             if keeper in self._keepers():
                 self._unsent.update((key, keeper) for key in keys)
                 self._changed.set()

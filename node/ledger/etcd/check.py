@@ -25,8 +25,10 @@ async def check_etcd(etcd: EtcdGateway, url: str, prefix: str) -> AsyncIterator[
     try:
         status = await etcd.call("/v3/maintenance/status", {})
     except EtcdError as error:
-        meaning = "homes with their ledger there take nothing new"
-        yield Finding("etcd", Severity.ERROR, str(error), meaning, "see that etcd runs and that this node may reach it")
+        meaning = "nodes whose ledger is in this etcd cannot accept new work"
+        yield Finding(
+            "etcd", Severity.ERROR, str(error), meaning, "make sure that etcd is running and reachable from this node"
+        )
         return
     yield _version(str(status.get("version", "")))
     yield _transport(url)
@@ -38,7 +40,7 @@ async def check_etcd(etcd: EtcdGateway, url: str, prefix: str) -> AsyncIterator[
 
 def _version(version: str) -> Finding:
     numbers = tuple(map(int, re.findall(r"\d+", version)[:3]))
-    meaning = "its JSON gateway refuses answers above 4 MiB, such as a large home's record"
+    meaning = "its JSON gateway rejects responses above 4 MiB, such as a large ledger"
     fix = "use etcd 3.4.17 or newer (on Debian: apt-get install etcd-server)"
     return finding("etcd version", version, numbers >= VERSION_MIN, Severity.ERROR, meaning, fix)
 
@@ -46,8 +48,8 @@ def _version(version: str) -> Finding:
 def _transport(url: str) -> Finding:
     parts = urlsplit(url)
     good = parts.scheme == "https" or parts.hostname in ("127.0.0.1", "::1", "localhost")
-    meaning = "whoever hears it reads every job's command and environment"
-    fix = "give etcd certificates, and set ledger.etcd_ca_file"
+    meaning = "anyone on the network path can read every job's command and environment"
+    fix = "configure TLS certificates for etcd, and set ledger.etcd_ca_file"
     return finding("etcd transport", parts.scheme, good, Severity.WARNING, meaning, fix)
 
 
@@ -56,9 +58,13 @@ async def _members(etcd: EtcdGateway) -> Finding:
         count = len((await etcd.call("/v3/cluster/member/list", {})).get("members", ()))
     except EtcdError as error:
         return Finding("etcd members", Severity.NOTE, str(error))
-    meaning = "its loss is the loss of the ledgers in it" if count < MEMBERS_MIN else "one more bears no more losses"
+    meaning = (
+        "losing a member makes the ledgers unavailable"
+        if count < MEMBERS_MIN
+        else "an even member count tolerates no additional failures"
+    )
     good = count >= MEMBERS_MIN and count % 2 == 1
-    fix = "run three or five members, each on a host of its own"
+    fix = "run three or five members on separate hosts"
     return finding("etcd members", str(count), good, Severity.WARNING, meaning, fix)
 
 
@@ -68,7 +74,7 @@ async def _alarms(etcd: EtcdGateway) -> Finding:
     except EtcdError as error:
         return Finding("etcd alarms", Severity.NOTE, str(error))
     names = sorted({str(each.get("alarm", "")) for each in answer.get("alarms", ())})
-    meaning = "it takes no writes until the cause is gone and the alarm is disarmed"
+    meaning = "etcd rejects writes until the cause is fixed and the alarm is disarmed"
     fix = "etcdctl compact REVISION, etcdctl defrag, etcdctl alarm disarm"
     return finding("etcd alarms", ", ".join(names) or "none", not names, Severity.ERROR, meaning, fix)
 
@@ -76,8 +82,8 @@ async def _alarms(etcd: EtcdGateway) -> Finding:
 async def _history(etcd: EtcdGateway, key: str, revision: int, size_bytes: int) -> Finding:
     """Whether the first revisions are still there, though there were many."""
     whole = revision > REVISIONS_KEPT and await _has_revision(etcd, key, revision - REVISIONS_KEPT)
-    state = f"revision {revision}, {size_bytes >> 20} MiB" + (", never compacted of late" if whole else "")
-    meaning = "every version of every row is kept, until its space ends and it takes no writes"
+    state = f"revision {revision}, {size_bytes >> 20} MiB" + (", not compacted recently" if whole else "")
+    meaning = "etcd retains every version of every row until it runs out of space and rejects writes"
     return finding("etcd history", state, not whole and size_bytes < SPACE_BYTES, Severity.WARNING, meaning, COMPACTION)
 
 
@@ -98,7 +104,7 @@ async def _round_trip(etcd: EtcdGateway, key: str) -> Finding:
             await etcd.call("/v3/kv/range", {"key": key, "count_only": True})
             best_s = min(best_s, time.monotonic() - began)
     except EtcdError as error:
-        return Finding("etcd round trip", Severity.ERROR, str(error), "homes can't read their record")
-    meaning = "every submission and every start waits for some of these"
-    fix = "put etcd nearer to the nodes, on disks with fast syncs"
+        return Finding("etcd round trip", Severity.ERROR, str(error), "nodes cannot read their ledgers")
+    meaning = "every submission and task start waits for several round trips"
+    fix = "run etcd closer to the nodes, on disks with fast fsync"
     return finding("etcd round trip", f"{best_s * 1000:.1f} ms", best_s < ROUND_TRIP_S, Severity.NOTE, meaning, fix)

@@ -148,7 +148,7 @@ class EtcdGateway:
         except GrpcError as error:
             raise EtcdError(f"etcd at {url}: {error}", error.code) from error
         except (OSError, ValueError, trio.TooSlowError) as error:
-            why = "no answer in time" if isinstance(error, trio.TooSlowError) else str(error) or type(error).__name__
+            why = "timed out" if isinstance(error, trio.TooSlowError) else str(error) or type(error).__name__
             raise EtcdError(f"etcd at {url}: {why}") from error
         if status != 200 or not isinstance(document, dict) or "error" in document:
             raise _error_of(url, status, document)

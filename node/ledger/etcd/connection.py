@@ -63,7 +63,7 @@ class Connection(BufferedStream):
             elif isinstance(event, h11.EndOfMessage):
                 return status, b"".join(pieces)
             elif isinstance(event, h11.ConnectionClosed):
-                raise OSError("it ended the connection without an answer")
+                raise OSError("the connection closed without a response")
 
     def renew(self) -> bool:
         """Make ready for another call; False if the other side has closed it, or will."""

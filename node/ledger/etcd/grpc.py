@@ -60,7 +60,7 @@ class GrpcConnection(BufferedStream):
                 await self.stream.send_all(to_send)
             received = await self.stream.receive_some(READ_BYTES)
             if not received:
-                raise OSError("it ended the connection without an answer")
+                raise OSError("the connection closed without a response")
             for event in http.receive_data(bytes(received)):
                 if isinstance(event, h2.events.DataReceived):
                     answer += event.data
@@ -68,7 +68,7 @@ class GrpcConnection(BufferedStream):
                 elif isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
                     status |= {str(name): str(value) for name, value in event.headers}
                 elif isinstance(event, h2.events.StreamReset | h2.events.ConnectionTerminated):
-                    raise OSError(f"it ended the call: {event.error_code}")
+                    raise OSError(f"the member aborted the call: {event.error_code}")
                 elif isinstance(event, h2.events.StreamEnded):
                     if (code := int(status.get("grpc-status", "2"))) != 0:
                         raise GrpcError(status.get("grpc-message", "no reason given"), code)

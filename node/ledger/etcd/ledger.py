@@ -166,7 +166,7 @@ class EtcdLedger:
             try:
                 await self._hold.release()
             except EtcdError as error:
-                log.warning("the hold on the record ends by itself, with its lease", why=str(error))
+                log.warning("cannot release the ledger lock in etcd; it expires with its lease", why=str(error))
             await self._etcd.close()
             self._instance.close()
 
@@ -207,7 +207,9 @@ class EtcdLedger:
         if not done and values[0] != self._hold.stored:
             raise taken_by(values[0])
         if not done and values[1] != after.encoded():
-            raise LedgerCorrupt(f"etcd: the tail of this home's record is {values[1]!r}, not {before.encoded()!r}")
+            raise LedgerCorrupt(
+                f"The ledger in etcd is inconsistent: its tail is {values[1]!r} instead of {before.encoded()!r}."
+            )
         # Not done, but the tail is where it should be: an earlier copy of the request came through.
         self._tail = after
         self._note("")
@@ -227,8 +229,8 @@ class EtcdLedger:
             try:
                 changes = unpack(pieces)
             except msgspec.DecodeError as error:
-                raise LedgerCorrupt(f"etcd: a batch of this home's record can't be read: {error}") from None
-            log.info("finishing a batch that an agent before left half written", changes=len(changes))
+                raise LedgerCorrupt(f"Cannot decode a staged batch of the ledger in etcd: {error}") from None
+            log.info("completing a batch that a previous agent left unfinished", changes=len(changes))
             await self._carry_out(groups(changes, self._parted))
         await self._step([_PENDING], 0)
 
@@ -247,7 +249,7 @@ class EtcdLedger:
         """LedgerElsewhere unless the home's record is here."""
         _, (stored,) = await transact(self._etcd, [], [get(self._tail_key)])
         if stored is None or read_tail(stored).copy:
-            raise LedgerElsewhere("the record of this home is not in etcd")
+            raise LedgerElsewhere("The ledger of this home node is not in etcd.")
 
     # --- reading, and patience
 
@@ -269,9 +271,9 @@ class EtcdLedger:
     def _note(self, why: str) -> None:
         """Only a write that succeeded ends it: an etcd without space answers everything else."""
         if why and not self.away:
-            log.error("nothing can be written to etcd; what is decided waits, and nothing new is taken", why=why)
+            log.error("cannot write to etcd; commits are waiting and new work is rejected", why=why)
         elif self.away and not why:
-            log.info("etcd takes what is written again")
+            log.info("etcd is accepting writes again")
         self.away = why
 
 

@@ -54,7 +54,8 @@ def read_holder(stored: bytes | None) -> Holder | None:
         return None if stored is None else _decode(stored)
     except msgspec.DecodeError as error:
         raise LedgerError(
-            f"etcd: the holder of a home can't be read ({error}); is the prefix used by others?"
+            f"Cannot decode the ledger's lock in etcd ({error}). Check that no other application uses the same key "
+            "prefix."
         ) from None
 
 
@@ -68,7 +69,7 @@ class Instance:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._fd)
-            raise LedgerLocked(f"{path}: another agent uses this data directory") from None
+            raise LedgerLocked(f"Cannot lock {path}: another agent is using this data directory.") from None
         self.before = os.pread(self._fd, 200, 0).decode("ascii", "replace").strip()
         self.token = secrets.token_hex(16)
 
@@ -124,9 +125,9 @@ class RecordLock:
                     return
                 continue
             if trio.current_time() >= deadline:
-                raise LedgerLocked(f"the record of this home in etcd is held by an agent on {living.node}; {_ADVICE}")
+                raise LedgerLocked(f"This node's ledger in etcd is locked by an agent on {living.node}. {_ADVICE}")
             if not told:
-                log.info("the record is held by another agent; waiting for its lease to run out", node=living.node)
+                log.info("another agent holds the ledger; waiting for its lease to expire", node=living.node)
                 told = True
                 if living.stand_in and not self._holder.stand_in:
                     await self._ask_back(patience_s)
@@ -224,7 +225,7 @@ def taken_by(stored: bytes | None) -> LedgerTaken:
     """Return the error that names the record's present holder."""
     other = read_holder(stored)
     holder = f"an agent on {other.node}" if other else "nobody"
-    return LedgerTaken(f"the record of this home in etcd is now held by {holder}; this agent may not write any more")
+    return LedgerTaken(f"This agent can no longer write its ledger in etcd, which is now held by {holder}.")
 
 
-_ADVICE = "stop it, or give this node a name of its own"
+_ADVICE = "Stop that agent, or give this node a different name."

@@ -38,7 +38,7 @@ def read_tail(stored: bytes) -> Tail:
     try:
         sequence, pending = map(int, stored.removesuffix(_COPY).split())
     except ValueError:
-        raise LedgerCorrupt(f"etcd: the tail of this home's record can't be read: {stored!r}") from None
+        raise LedgerCorrupt(f"Cannot parse the tail of the ledger in etcd: {stored!r}.") from None
     return Tail(sequence, pending, stored.endswith(_COPY))
 
 
@@ -87,5 +87,5 @@ def _whole(name: bytes, stored: bytes, parts: Sequence[bytes]) -> bytes:
     if kind == WHOLE:
         return rest
     if kind != PARTED or rest != b"%d" % len(parts):
-        raise LedgerCorrupt(f"etcd: the row {name.decode(errors='replace')} of this home's record can't be read")
+        raise LedgerCorrupt(f"Cannot read row {name.decode(errors='replace')} of the ledger in etcd.")
     return b"".join(parts)

@@ -146,7 +146,7 @@ class EtcdProcess:
     def _start(self, membership: Membership, *more: str) -> None:
         program = self.program()
         if program is None:
-            raise NodeError("this host has no etcd any more (on Debian: apt-get install etcd-server)")
+            raise NodeError("etcd is no longer installed on this host. On Debian, run `apt-get install etcd-server`.")
         with self._log.open("ab") as output:
             self._process = subprocess.Popen(
                 [program, *self._arguments(membership), *more],

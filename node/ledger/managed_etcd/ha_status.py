@@ -52,7 +52,7 @@ def read_card(told: bytes | None) -> Card | None:
 
 def card_of_lost_home(place: Place, node: str) -> Card:
     """Return what a node says of a home that it stands in for."""
-    return Card(place, record=place.etcd, obstacle=f"is lost, and {node} carries on its jobs")
+    return Card(place, record=place.etcd, obstacle=f"is lost, and {node} has taken over its jobs")
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
@@ -90,7 +90,7 @@ class Cards:
         try:
             self._gossip.set_state(KEY, msgspec.msgpack.encode(card))
         except InvalidState as error:
-            log.error("other nodes don't hear of this one's part in the protected ledger", why=str(error))
+            log.error("cannot publish this node's high availability status", why=str(error))
 
     def of(self, name: str) -> Card | None:
         """Return a node's card; see read_card."""

@@ -28,7 +28,7 @@ from node.ledger.managed_etcd.membership_manager import Caretaker, Silences
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
 
-OLDER = "has an older version of Fofoca"
+OLDER = "runs an older version of Fofoca"
 BEGIN, END, RECOVER = "etcd.begin", "etcd.end", "etcd.recover"
 CALL_S = 20.0
 BEGINS_S = 60.0
@@ -81,7 +81,7 @@ class Protection:
                     self._trouble = ""
                 except (NodeError, OSError) as error:
                     if str(error) != self._trouble:
-                        log.warning("this host can't do its part for the protected ledger", why=str(error))
+                        log.warning("cannot manage the local etcd member", why=str(error))
                     self._trouble = str(error)
                 with trio.move_on_after(LOOK_S if self.place.now.etcd or self._process.membership() else LOOK_SELDOM_S):
                     await self.place.change()
@@ -98,7 +98,7 @@ class Protection:
             try:
                 await self.place.learn(newest)
             except OSError as error:
-                log.error("this node can't note where its record belongs", why=str(error))
+                log.error("cannot save the ledger location", why=str(error))
             await self._heard.wait()
 
     def status(self) -> ProtectionStatus:
@@ -112,7 +112,7 @@ class Protection:
         membership, state = self._process.membership(), None
         try:
             if membership is not None and await self._is_over(membership):
-                log.info("this host is no longer a member of the protected ledger")
+                log.info("this host is no longer an etcd member")
                 await trio.to_thread.run_sync(self._process.end)
                 membership = None
             if membership is not None:
@@ -128,7 +128,7 @@ class Protection:
         state = await self._care.ask(self._process.client_url, "/v3/maintenance/status", {})
         silent_s = self._silent.follow([self._me] if state is None else [])
         if silent_s.get(self._me, 0.0) > SILENT_MAX_S:
-            log.warning("this host's member of the protected ledger says nothing: it is started anew")
+            log.warning("the local etcd member is unresponsive; restarting it")
             self._silent.follow([])
             await trio.to_thread.run_sync(self._process.restart)
         return state
@@ -202,15 +202,17 @@ class Protection:
         """Another node, or this one, has this host become a member."""
         membership = _decode(payload)
         if obstacle := self._own.obstacle():
-            raise NotNow(f"{self._me} {obstacle}")
+            raise NotNow(f"Node {self._me} {obstacle}.")
         present = self._process.membership()
         if present is not None and present.etcd != membership.etcd and not self._may_give_up(present):
-            raise NotNow(f"{self._me} keeps records already, or somebody else has just ordered that; try again later")
+            raise NotNow(
+                f"Node {self._me} is already a member of another etcd, or one is being created. Try again later."
+            )
         try:
             await trio.to_thread.run_sync(self._own.certify)
             await trio.to_thread.run_sync(self._process.begin, membership)
         except (OSError, NodeError) as error:
-            raise NotNow(f"etcd does not start on {self._me}: {error}") from None
+            raise NotNow(f"Cannot start etcd on {self._me}: {error}") from None
         return b""
 
     def _may_give_up(self, membership: Membership) -> bool:
@@ -231,7 +233,7 @@ class Protection:
         try:
             await self._own.go_on_alone()
         except (OSError, NodeError) as error:
-            raise NotNow(f"{self._me} can't go on alone: {error}") from None
+            raise NotNow(f"Cannot recover etcd on {self._me}: {error}") from None
         return b""
 
     # --- orders of operators
@@ -251,8 +253,8 @@ class Protection:
         async with self._ordering:
             if self.place.now.etcd and (away := self.cards.away()):
                 raise NotNow(
-                    f"the jobs of {', '.join(away)} can't go back to their host, which is away; wait for it, or have "
-                    "it forgotten"
+                    "Cannot move the ledgers back to their hosts, because these nodes are unreachable: "
+                    f"{', '.join(away)}. Wait for them, or remove them with `fofoca cluster remove`."
                 )
             await self.place.learn(self.place.now.after("", dict(self.place.now.members)))
 
@@ -263,9 +265,9 @@ class Protection:
             states = {name: await self._care.ask(url, "/v3/maintenance/status", {}) for name, url in now.members}
             left = {name: state for name, state in states.items() if state is not None}
             if not now.etcd or spare(len(states), len(left)) >= 0:
-                raise NotNow("most hosts that keep the records are there, so nothing has to be recovered")
+                raise NotNow("There is nothing to recover: etcd has not lost its quorum.")
             if not left:
-                raise NotNow(f"no host is left that has the records; they were on {', '.join(states)}")
+                raise NotNow(f"Cannot recover etcd: none of its members is reachable ({', '.join(states)}).")
             best = max(left, key=lambda name: int(left[name].get("raftIndex", 0)))
             try:
                 await self._peers.call(best, RECOVER, b"", BEGINS_S)
@@ -276,25 +278,36 @@ class Protection:
     def _check(self, asked: Sequence[str]) -> None:
         cards = self.cards.all()
         if asked and not MEMBERS <= len(asked) <= MEMBERS_OF_MANY:
-            raise InvalidValue("hosts", " ".join(asked), f"expected {MEMBERS} to {MEMBERS_OF_MANY}, or none")
+            raise InvalidValue(
+                "hosts", " ".join(asked), f"Name {MEMBERS} to {MEMBERS_OF_MANY} hosts, or none to let Fofoca choose."
+            )
         for name in asked:
             card = cards.get(name)
             if name not in cards:
-                raise InvalidValue("hosts", name, "expected nodes of this cluster")
+                raise InvalidValue("hosts", name, "No node has this name. Run `fofoca nodes` to list the nodes.")
             if card is None or card.obstacle:
-                raise NotNow(f"{name} {card.obstacle if card else OLDER}")
+                raise NotNow(f"Node {name} {card.obstacle if card else OLDER}.")
 
     async def _found(self, asked: Sequence[str]) -> None:
         """Begin an etcd on several hosts at once, and let the cluster know when it works."""
         hosts = [host for host in self.cards.hosts() if host.alive and not host.leaving]
         founders = choose(hosts, asked=asked)
         if len(founders) < MEMBERS:
-            raise NotNow(f"{MEMBERS} hosts have to keep the jobs, and {len(founders)} can: {self._obstacles()}")
+            raise NotNow(
+                f"Cannot create the etcd cluster: it needs {MEMBERS} hosts, but only {len(founders)} can be used "
+                f"({self._obstacles()})."
+            )
         left = [name for name, card in self.cards.all().items() if card and card.record not in ("", OPERATORS)]
         if left:
-            raise NotNow(f"the jobs of {', '.join(left)} are still on their way to their host; try again later")
+            raise NotNow(
+                f"Cannot create the etcd cluster: the ledgers of {', '.join(left)} are still moving back to their "
+                "hosts. Try again later."
+            )
         if 2 * len(self.cards.alive()) <= len(self.cards.all()):
-            raise NotNow("most nodes are away, and may be doing the same; try again when they are back")
+            raise NotNow(
+                "Cannot create the etcd cluster: at least half of the nodes are unreachable and may be creating one "
+                "too. Try again when they are back."
+            )
         etcd = secrets.token_hex(6)
         place = self.place.now.after(etcd, {name: self._client_url(name) for name in founders}, asked)
         membership = Membership(etcd, place.version, {name: self._peer_url(name) for name in founders})
@@ -313,7 +326,7 @@ class Protection:
             if isinstance(error, PeerError | trio.TooSlowError):
                 raise NotNow(start_failure(founders, error)) from None
             raise
-        log.info("homes' records move into an etcd of the cluster's hosts", members=" ".join(founders))
+        log.info("migrating the ledgers to a new etcd cluster", members=" ".join(founders))
 
     async def _take_back(self, host: str, etcd: str) -> None:
         with suppress(PeerError):
@@ -322,7 +335,7 @@ class Protection:
     def _obstacles(self) -> str:
         alive = self.cards.alive()
         obstacles = {
-            name: "is away" if name not in alive else OLDER if card is None else card.obstacle
+            name: "is unreachable" if name not in alive else OLDER if card is None else card.obstacle
             for name, card in self.cards.all().items()
         }
-        return "; ".join(f"{name} {why}" for name, why in obstacles.items() if why) or "there are no more"
+        return "; ".join(f"{name} {why}" for name, why in obstacles.items() if why) or "the cluster has no other nodes"

@@ -75,7 +75,7 @@ class RecordPlace:
                 self.now = _decode(self._path.read_bytes())
             except msgspec.DecodeError as error:
                 raise LedgerError(
-                    f"{self._path}: can't be read ({error}); another node's file of this name will do"
+                    f"Cannot read {self._path} ({error}). Replace it with the same file from another node."
                 ) from None
 
     @property
@@ -109,7 +109,7 @@ class RecordPlace:
         try:
             return EtcdGateway(self._access(urls))
         except OSError as error:
-            raise LedgerError(f"the certificates for etcd in {self._folder} can't be used: {error}") from error
+            raise LedgerError(f"Cannot load the etcd certificates in {self._folder}: {error}") from error
 
     async def until_it_serves(self, url: str) -> None:
         """Wait until a member answers what only most members together can."""

@@ -60,11 +60,11 @@ class OwnPart:
             else:
                 self.process.keep_running()
         except (OSError, NodeError) as error:
-            log.warning("this host can't do its part for the protected ledger", why=str(error))
+            log.warning("cannot run the local etcd member", why=str(error))
 
     async def go_on_alone(self) -> None:
         """After the loss of most members for good: go on with what this host's has. OSError, NodeError."""
-        log.warning("the protected ledger goes on with this host's records alone")
+        log.warning("recovering etcd from this host's data alone")
         await trio.to_thread.run_sync(self.repair)
         for begin in (self.process.go_on_alone, self.process.restart):
             await trio.to_thread.run_sync(begin)
@@ -90,7 +90,7 @@ class OwnPart:
         if self._config.key_file is None:
             return "has no cluster key"
         if self.has_own_etcd:
-            return "has its ledger in an etcd that its configuration names"
+            return "is configured to store its ledger in an external etcd"
         if self.process.program() is None:
-            return "has no etcd (on Debian: apt-get install etcd-server)"
+            return "does not have etcd installed (on Debian: apt-get install etcd-server)"
         return ""

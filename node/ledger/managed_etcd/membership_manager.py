@@ -76,7 +76,7 @@ class Caretaker:
         ]
         step = next_step(hosts, members, self._away_max_s, self._place.now.asked)
         if step is not None:
-            log.info("a step towards other members of the protected ledger", step=str(step))
+            log.info("changing the etcd membership", step=str(step))
         match step:
             case Add(host):
                 body = {"peerURLs": [self._url_of(host)], "isLearner": True}
@@ -161,7 +161,7 @@ class Caretaker:
         alarms = (await etcd.call("/v3/maintenance/alarm", {"action": "GET"})).get("alarms", [])
         full = [alarm for alarm in alarms if alarm.get("alarm") == FULL]
         if full:
-            log.error("the protected ledger was full: freeing what it can spare")
+            log.error("etcd ran out of space; compacting and defragmenting it")
             newest = max(int(state["header"]["revision"]) for state in states.values() if state)
             with suppress(EtcdError):  # it may have forgotten them already
                 await etcd.call("/v3/kv/compaction", {"revision": str(newest), "physical": True})

@@ -46,7 +46,10 @@ row's checksum: nothing else uses the number, and agents that know nothing of ch
 Smaller numbers are SQLite's own, of rows without a checksum. A thousand rows a second can be numbered for 17 years.
 """
 
-GO_ON = "restore a backup, or see what is left without one (`fofoca node restore`, `repair`); containers run on"
+GO_ON = (
+    "Run `fofoca node restore` to restore a backup, or `fofoca node repair` to see what can be recovered. "
+    "Running containers are not affected."
+)
 
 _CREATE = """
 CREATE TABLE record (name TEXT NOT NULL, key TEXT NOT NULL, value BLOB NOT NULL, UNIQUE (name, key))
@@ -75,16 +78,16 @@ def read_changes(path: Path, *, durable: bool = False) -> int:
     except FileNotFoundError:
         return 0
     if header and not (header.startswith(MAGIC) and header[24:28] == header[92:96]):
-        raise LedgerCorrupt(f"{path} is damaged: it does not begin as an SQLite file does; {GO_ON}")
+        raise LedgerCorrupt(f"{path} is damaged: it has no valid SQLite header. {GO_ON}")
     return int.from_bytes(header[24:28])
 
 
 class Files(Enum):
     """What the files of a ledger are."""
 
-    AS_LEFT = "those that this node went on writing"
-    OLDER = "a copy, put back by hand: whole, but older"
-    OLDER_BESIDE_LOG = "the same, beside the log of the newer one, which is not for it"
+    AS_LEFT = "the files that this node last wrote"
+    OLDER = "an intact but older copy that was restored by hand"
+    OLDER_BESIDE_LOG = "an older copy next to the write-ahead log of the newer file"
 
 
 def check_before_opening(path: Path, known: Known | None, used: bool) -> Files:
@@ -95,7 +98,7 @@ def check_before_opening(path: Path, known: Known | None, used: bool) -> Files:
     changes = read_changes(path)
     if not changes and (known is not None or used):
         fault = "is empty" if path.exists() else "is missing"
-        raise LedgerCorrupt(f"{path} {fault}, and with it this home's record; {GO_ON}")
+        raise LedgerCorrupt(f"The ledger {path} {fault}, so this node's jobs cannot be loaded. {GO_ON}")
     if known is None:
         return Files.AS_LEFT
     reader = LogReader(log_path(path))
@@ -110,7 +113,7 @@ def check_before_opening(path: Path, known: Known | None, used: bool) -> Files:
     if position.salts != known.log.salts or not is_whole(log_path(path)):
         fault = "damaged" if log_path(path).exists() else "missing"
         raise LedgerCorrupt(
-            f"{log_path(path)} is {fault}: up to {known.log.commits} commits, the newest ones, can't be read; {GO_ON}"
+            f"{log_path(path)} is {fault}: up to {known.log.commits} of the latest commits cannot be read. {GO_ON}"
         )
     return Files.OLDER
 
@@ -181,16 +184,16 @@ def _prepare(connection: sqlite3.Connection, path: Path) -> None:
 def check_content(connection: sqlite3.Connection, path: Path) -> None:
     """Raise LedgerCorrupt unless this is a ledger of this version, and whole as far as SQLite can tell."""
     if connection.execute("PRAGMA application_id").fetchone()[0] != APPLICATION_ID:
-        raise LedgerCorrupt(f"{path}: an SQLite file, but not a Fofoca ledger; point the agent elsewhere")
+        raise LedgerCorrupt(f"{path} is an SQLite file, but not a Fofoca ledger. Use a different data directory.")
     version = connection.execute("PRAGMA user_version").fetchone()[0]
     if version != SCHEMA_VERSION:
         raise LedgerCorrupt(
-            f"{path}: written with ledger version {version}, this agent knows {SCHEMA_VERSION};"
-            " start the version of Fofoca that wrote it, or a newer one"
+            f"{path} has ledger version {version}, but this agent supports version {SCHEMA_VERSION}. "
+            "Run the Fofoca version that wrote it, or a newer one."
         )
     verdict = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if verdict != "ok":
-        raise LedgerCorrupt(f"{path} is damaged: {verdict.splitlines()[-1]}; {GO_ON}")
+        raise LedgerCorrupt(f"{path} is damaged: {verdict.splitlines()[-1]}. {GO_ON}")
 
 
 def count_change(connection: sqlite3.Connection) -> None:
@@ -207,7 +210,7 @@ def close_in_order(connection: sqlite3.Connection) -> None:
     try:
         count_change(connection)
     except sqlite3.Error as error:  # a full disk, or the one that ended the ledger
-        log.warning("the ledger is closed as it is", why=str(error))
+        log.warning("closing the ledger without a final write", why=str(error))
     connection.close()
 
 
@@ -243,9 +246,7 @@ def read_all(connection: sqlite3.Connection, path: Path) -> Content:
             damaged.append(f"{table}/{key}")
     if damaged:
         named = ", ".join(damaged[:ROWS_NAMED_MAX]) + (", ..." if len(damaged) > ROWS_NAMED_MAX else "")
-        raise LedgerCorrupt(
-            f"{path} is damaged: {len(damaged)} of its rows are not as they were written: {named}; {GO_ON}"
-        )
+        raise LedgerCorrupt(f"{path} is damaged: {len(damaged)} of its rows failed their checksum: {named}. {GO_ON}")
     return tables
 
 
@@ -295,11 +296,11 @@ def translated(path: Path, error: sqlite3.Error | OSError) -> LedgerError:
     """Return an error of SQLite's or the system's as one of the ledger's."""
     primary = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if is_full(path, error):
-        return LedgerFull(f"{path}: no space left for the ledger; free some and restart the agent")
+        return LedgerFull(f"No space is left for the ledger {path}. Free some disk space and restart the agent.")
     if primary in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or "decode to UTF-8" in str(error):
-        return LedgerCorrupt(f"{path} is damaged: {error}; {GO_ON}")
+        return LedgerCorrupt(f"{path} is damaged: {error}. {GO_ON}")
     if primary in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
-        return LedgerLocked(f"{path}: another process keeps the ledger locked: {error}")
+        return LedgerLocked(f"Another process has locked the ledger {path}: {error}.")
     return LedgerError(f"{path}: {error}")
 
 

@@ -35,10 +35,10 @@ class FileWatch:
         """Raise LedgerError if a file is not as it was left."""
         for path, before, now in zip(self._paths, self._seen, self._look(), strict=True):
             if now != before:
-                how = "removed" if not now.inode else "replaced" if now.inode != before.inode else "written to"
+                how = "removed" if not now.inode else "replaced" if now.inode != before.inode else "modified"
                 raise LedgerError(
-                    f"{path} was {how} while the agent was at work, so nothing more is written down; stop the agent"
-                    " before you change its files"
+                    f"{path} was {how} while the agent was running, so the ledger accepts no more writes. "
+                    "Stop the agent before you change its files."
                 )
 
     def renew(self) -> None:

@@ -154,18 +154,18 @@ class SqliteLedger:
         """After a commit that was taken back whole."""
         if not spare.give():
             if not spare.waiting:
-                log.error("no space left for the ledger; everything waits until there is some", path=str(self._path))
+                log.error("no space left for the ledger; commits are waiting", path=str(self._path))
             spare.waiting = True
             await trio.sleep(FULL_RETRY_S)
 
     def _found_space(self) -> None:
         if self._spare is not None and self._spare.waiting:
             self._spare.waiting = False
-            log.info("there is space for the ledger again", path=str(self._path))
+            log.info("the ledger has space again", path=str(self._path))
 
     def _live(self) -> sqlite3.Connection:
         if self._connection is None:
-            raise LedgerError(f"{self._path}: the ledger is closed")
+            raise LedgerError(f"The ledger {self._path} is closed.")
         return self._connection
 
     async def _alone(self, work: Callable[[], T]) -> T:
@@ -197,7 +197,10 @@ def _opened(path: Path, lock: LedgerLock, used: bool, spare: SpaceReserve | None
     if files is Files.OLDER_BESIDE_LOG:
         database_file.set_log_aside(path)
     if files is not Files.AS_LEFT:
-        log.warning("an older ledger than this node had: it counts as a backup put in place by hand", path=str(path))
+        log.warning(
+            "the ledger is older than the one this node last wrote; treating it as a manually restored backup",
+            path=str(path),
+        )
     changes = database_file.read_changes(path, durable=True)
     connection = _connected(path, spare)
     if files is not Files.AS_LEFT:

@@ -43,15 +43,15 @@ class LedgerLock:
             # Python's descriptors are closed on exec, so no container's supervisor inherits the lock.
             self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         except OSError as error:
-            raise LedgerError(f"{path}: cannot open the ledger's lock: {error.strerror}") from error
+            raise LedgerError(f"Cannot open the ledger's lock file {path}: {error.strerror}.") from error
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             holder = os.pread(self._fd, _HOLDER_BYTES, 0).decode(errors="replace").strip() or "unknown"
             os.close(self._fd)
             raise LedgerLocked(
-                f"{ledger}: another agent (process {holder}) uses this data directory;"
-                " stop it, or give this agent a directory of its own"
+                f"Cannot open {ledger}: another agent (process {holder}) is using this data directory. "
+                "Stop it, or give this agent its own directory."
             ) from error
         self.known = _parsed(os.pread(self._fd, _KNOWN_BYTES, _HOLDER_BYTES))
         """None: nothing is known."""

@@ -37,7 +37,7 @@ class Cursor:
         """Read what `str` wrote; InvalidValue."""
         match = _TEXT.fullmatch(text) if len(text) <= TEXT_LENGTH_MAX else None
         if match is None:
-            raise InvalidValue("after", text[:80], "expected what an earlier answer said to go on from")
+            raise InvalidValue("after", text[:80], "Use a cursor from an earlier response.")
         cursor = cls(int(match[1]))
         words = match[2].split(".")[1:]
         for name, distance in zip(words[::2], words[1::2], strict=True):

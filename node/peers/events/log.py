@@ -100,7 +100,7 @@ class EventLog:
         self._complete = self._last
         """All events up to this position are in the file."""
         if damage:
-            text = phrase("lost its earlier events", damage)
+            text = phrase("earlier events were lost", damage)
             self.tell([Notice(NoticeKind.EVENTS_LOST, text, node=node)])
 
     def tell(self, notices: Sequence[Notice]) -> None:
@@ -190,13 +190,13 @@ class EventLog:
 
     def _write(self, events: Sequence[Event]) -> None:
         if self._dropped:
-            log.warning("events were dropped: there were too many at once", count=self._dropped)
+            log.warning("dropped events because too many arrived at once", count=self._dropped)
             self._dropped = 0
         try:
             with self._database:
                 self._database.executemany(_INSERT, map(_row, events))
         except sqlite3.Error as error:
-            log.warning("events can't be written, and are lost", count=len(events), why=str(error))
+            log.warning("cannot write events; dropping them", count=len(events), why=str(error))
 
     def _tidy(self) -> None:
         with suppress(sqlite3.Error), self._database:
@@ -211,8 +211,8 @@ class EventLog:
         try:
             rows = self._database.execute(text, [query.after, until, *values, query.limit]).fetchall()
         except sqlite3.Error as error:
-            log.warning("events can't be read", why=str(error))
-            raise EventsUnreadable(f"its events can't be read: {error}") from None
+            log.warning("cannot read events", why=str(error))
+            raise EventsUnreadable(f"cannot read its events: {error}") from None
         events = [Event(position, unix_s, _decode(notice)) for position, unix_s, notice in rows]
         return events[::-1] if query.newest else events
 
@@ -252,13 +252,13 @@ def _open(path: Path | None) -> tuple[sqlite3.Connection, str]:
             return _connect(path), ""
         except sqlite3.Error as error:
             damage = str(error) if error.sqlite_errorcode & 0xFF in DAMAGED else ""
-            log.warning("the events that were kept can't be read", path=str(path), why=str(error), lost=bool(damage))
+            log.warning("cannot read the stored events", path=str(path), why=str(error), lost=bool(damage))
         if damage:
             with suppress(sqlite3.Error, OSError):
                 for suffix in ("", "-wal", "-journal"):
                     set_aside(path.with_name(path.name + suffix), f"the event log is damaged: {damage}")
                 return _connect(path), damage
-        log.warning("events can't be kept on disk", path=str(path))
+        log.warning("cannot store events on disk", path=str(path))
     return _connect(":memory:"), damage
 
 

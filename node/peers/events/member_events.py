@@ -17,11 +17,11 @@ from scheduler.placement.requirements import stands_at
 AWAY_MAX = 10_000
 
 _AWAY = {
-    Status.DOWN: (NoticeKind.NODE_DOWN, "its agent is gone, its host answers; what it runs goes on"),
-    Status.FAILED: (NoticeKind.NODE_LOST, "lost: it can't be reached"),
-    Status.LEFT: (NoticeKind.NODE_LEFT, "its agent has stopped; what it runs goes on"),
+    Status.DOWN: (NoticeKind.NODE_DOWN, "agent is down but the host responds; its tasks continue"),
+    Status.FAILED: (NoticeKind.NODE_LOST, "lost: the node is unreachable"),
+    Status.LEFT: (NoticeKind.NODE_LEFT, "agent stopped; its tasks continue"),
 }
-_REMOVED = (NoticeKind.NODE_LEFT, "removed: all forget it")
+_REMOVED = (NoticeKind.NODE_LEFT, "removed from the cluster")
 
 
 class MemberNews:
@@ -60,7 +60,7 @@ class MemberNews:
             return
         member = self._unproven.pop(change.name)
         if node := _stands_at(change.value):
-            self._say(member, NoticeKind.NODE_LOST, f"still lost: {node} stands in for its jobs")
+            self._say(member, NoticeKind.NODE_LOST, f"still lost: {node} has taken over its jobs")
         else:
             self._is_back(member)
 

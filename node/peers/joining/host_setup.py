@@ -28,10 +28,10 @@ UNIT_FOLDER = Path("/etc/systemd/system")
 EXECUTABLE = "/usr/local/bin/fofoca"
 ANYWHERE = "192.0.2.1"
 """An address that only the host's default route leads to (RFC 5737)."""
-HEADER = """\
-# Written by `fofoca cluster`. The manual's config.md has every setting; `fofoca agent --check` checks them.
-
-"""
+HEADER = (
+    "# Written by `fofoca cluster`. See config.md in the manual for all settings. "
+    "Validate with `fofoca agent --check`.\n"
+)
 
 
 def address_towards(host: str) -> str:
@@ -42,7 +42,11 @@ def address_towards(host: str) -> str:
             probe.connect(place)
             return str(probe.getsockname()[0])
     except OSError as error:
-        raise InvalidValue("address", host, f"this host has no way there ({error.strerror}); give --address") from None
+        raise InvalidValue(
+            "address",
+            host,
+            f"This host has no route to that address ({error.strerror}). Pass this host's address with --address.",
+        ) from None
 
 
 def default_address() -> str:
@@ -51,7 +55,10 @@ def default_address() -> str:
         return address_towards(ANYWHERE)
     except InvalidValue:
         raise InvalidValue(
-            "address", "", "this host has no default route to tell it by; give --address, at which others reach it"
+            "address",
+            "",
+            "This host has no default route, so its address cannot be detected. "
+            "Pass --address with the address at which other nodes can reach it.",
         ) from None
 
 
@@ -60,7 +67,7 @@ def networks() -> tuple[str, ...]:
     try:
         lines = subprocess.run(["ip", "-j", "-4", "route"], capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
-        raise NodeError(f"`ip route` does not work here ({error}); install iproute2") from None
+        raise NodeError(f"Cannot run `ip route`: {error}. Install iproute2.") from None
     return tuple(route["dst"] for route in json.loads(lines or b"[]") if route["dst"] != "default")
 
 
@@ -71,7 +78,8 @@ def former_config(path: Path) -> AgentConfig:
         raise InvalidValue(
             "config",
             str(path),
-            f"this host belongs to cluster {config.cluster.name}; to move it, remove that file first",
+            f"This host already belongs to cluster {config.cluster.name}. "
+            "To move it to another cluster, remove this file first.",
         )
     return config
 
@@ -128,4 +136,7 @@ def start_service() -> None:
 def _systemctl(*arguments: str) -> None:
     done = subprocess.run(["systemctl", "--quiet", *arguments], capture_output=True, text=True)
     if done.returncode:
-        raise NodeError(f"systemctl {' '.join(arguments)}: {done.stderr.strip()}; `journalctl -u fofoca` has more")
+        raise NodeError(
+            f"`systemctl {' '.join(arguments)}` failed: {done.stderr.strip().removesuffix('.')}. "
+            "Run `journalctl -u fofoca` for details."
+        )

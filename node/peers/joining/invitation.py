@@ -69,7 +69,9 @@ class Invitation(msgspec.Struct, frozen=True):
         except (binascii.Error, ValueError):
             content = b""
         if len(content) != ID_BYTES + SECRET_BYTES:
-            raise InvalidValue("token", "(not shown)", "expected the 44 characters that `fofoca cluster invite` prints")
+            raise InvalidValue(
+                "token", "(not shown)", "Use the 44-character token that `fofoca cluster invite` prints."
+            )
         return cls(content[:ID_BYTES], content[ID_BYTES:])
 
     def __str__(self) -> str:
@@ -87,4 +89,4 @@ class Invitation(msgspec.Struct, frozen=True):
         try:
             return msgspec.msgpack.decode(AESGCM(self.secret).decrypt(nonce, box, kind.__name__.encode()), type=kind)
         except (InvalidTag, ValueError, msgspec.MsgspecError):
-            raise InvalidValue("body", "(not shown)", "expected a message sealed under this invitation") from None
+            raise InvalidValue("body", "(not shown)", "The message must be encrypted with this invitation.") from None

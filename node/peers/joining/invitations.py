@@ -59,7 +59,10 @@ class Invitations:
         """Return a new invitation for a number of hosts, and when it expires; Busy."""
         self._forget()
         if len(self._given) >= LIVE_MAX:
-            raise Busy(f"this node has {LIVE_MAX:,} invitations that hold; wait for some to end")
+            raise Busy(
+                f"Cannot create an invitation: this node already has {LIVE_MAX:,} active invitations. "
+                "Wait for some to expire."
+            )
         invitation, until = Invitation.new(), self._clock() + valid_s
         self._given[invitation.id] = _Given(invitation, hosts, until)
         return invitation, until
@@ -70,17 +73,22 @@ class Invitations:
         given = self._given.get(body[:ID_BYTES])
         if given is None:
             raise NotPermitted(
-                "this node knows no such invitation, or it has ended; make one on it with `fofoca cluster invite`"
+                "The invitation has expired or was not issued by this node. "
+                "Run `fofoca cluster invite` on this node to create one."
             )
         newcomer = given.invitation.open(body, Newcomer)
         host = (newcomer.name, newcomer.address)
         if host not in given.came:
             if len(given.came) >= given.hosts:
-                raise NotPermitted(f"as many hosts have come by this invitation as it is for ({given.hosts})")
+                raise NotPermitted(
+                    f"The invitation has already been used by its maximum number of hosts ({given.hosts}). "
+                    "Run `fofoca cluster invite` to create another."
+                )
             given.came[host] = self._welcome(newcomer)
         elif host in {(member["name"], member["host"]) for member in self._facts.members()}:
             raise NotPermitted(
-                f"{newcomer.name} has come by this invitation already; make another one for a second try"
+                f"Host {newcomer.name} has already joined with this invitation. "
+                "To join again, create another with `fofoca cluster invite`."
             )
         return given.invitation.seal(given.came[host])
 
@@ -94,7 +102,9 @@ class Invitations:
         for member in members:
             if member["name"] == newcomer.name and member["host"] != newcomer.address:
                 raise InvalidValue(
-                    "name", newcomer.name, f"there is a node of this name at {member['host']}; choose another by --name"
+                    "name",
+                    newcomer.name,
+                    f"A node with this name already exists at {member['host']}. Choose another name with --name.",
                 )
         seeds = tuple(join_address(str(member["host"]), int(member["port"])) for member in members[:SEEDS_MAX])
         pool = self._free_pool(newcomer.networks)
@@ -116,7 +126,7 @@ def free_pool(like: str, taken: Iterable[str]) -> str:
     for pool in around.subnets(new_prefix=own.prefixlen):
         if pool.network_address != around.network_address and not any(pool.overlaps(each) for each in others):
             return str(pool)
-    raise Busy(f"no network is free for containers in {around}; give one by --network")
+    raise Busy(f"No container network is free in {around}. Choose one with --network.")
 
 
 def _networks(texts: Iterable[str]) -> Iterator[IPv4Network]:

@@ -81,7 +81,7 @@ def patiently(ask: Callable[[], Answer], method: str) -> Answer:
 
 def lacking(homes: str) -> str:
     """Say that a list may lack jobs of these homes."""
-    return f"no answer from {homes}: not all jobs submitted there are among these"
+    return f"no response from {homes}: jobs submitted there may be missing"
 
 
 class Agent:

@@ -207,5 +207,5 @@ def _allocation(job: int, output: Output) -> Allocation:
     text = told.decode("utf-8", "surrogateescape")
     variables = dict(each.partition("=")[::2] for each in text.split("\0") if each)
     if "SLURM_JOB_ID" not in variables:
-        raise NodeError(f"job {job} runs no script, so that no steps can be started in it")
+        raise NodeError(f"Cannot start steps in job {job}: it does not run a batch script.")
     return Allocation.read(variables)

@@ -69,7 +69,10 @@ def run(name: str, arguments: Sequence[str]) -> int:
 
 def _run(name: str, arguments: Sequence[str]) -> int:
     if name not in COMMANDS:
-        print(f"fofoca: {name} is none of Slurm's commands here: {', '.join(COMMANDS)}", file=sys.stderr)
+        print(
+            f"fofoca: {name} is not a supported Slurm command. Supported commands: {', '.join(COMMANDS)}",
+            file=sys.stderr,
+        )
         return 2
     if arguments[:1] in (["--version"], ["-V"]):
         print(VERSION)

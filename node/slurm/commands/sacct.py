@@ -149,10 +149,13 @@ def steps_asked(agent: Agent) -> Steps:
             steps: Sequence[Mapping[str, Any]] = agent.glance(f"/v1/jobs/{job['id']}/steps")
         except ApiProblem as problem:
             if problem.status != 404:
-                print(f"sacct: the steps of job {job['id']} are not known now: {problem}", file=sys.stderr)
+                print(f"sacct: cannot fetch the steps of job {job['id']}: {problem}", file=sys.stderr)
             return ()
         if agent.missing:
-            print(f"sacct: no answer from {agent.missing}: not all steps of job {job['id']} are here", file=sys.stderr)
+            print(
+                f"sacct: no response from {agent.missing}: some steps of job {job['id']} may be missing",
+                file=sys.stderr,
+            )
         return steps
 
     return steps_of

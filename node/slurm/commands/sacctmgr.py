@@ -45,13 +45,13 @@ def main(arguments: Sequence[str]) -> int:
     """`show` and `list` read; `add`, `modify` and `delete` change accounts and users."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if not parsed.words:
-        raise OptionError("error: give a command, such as `show account`; there is no prompt here")
+        raise OptionError("error: Interactive mode is not supported. Specify a command, such as `show account`.")
     verb, *words = parsed.words
     if verb.lower() in ("show", "list"):
         return _show(words, parsed)
     if verb.lower() in ("add", "create", "modify", "delete", "remove"):
         return _change(verb.lower(), words)
-    print(f"sacctmgr: {verb}: unknown command; show, add, modify and delete are there", file=sys.stderr)
+    print(f"sacctmgr: Unknown command {verb!r}. Use show, add, modify or delete.", file=sys.stderr)
     return 1
 
 
@@ -127,7 +127,7 @@ def _association(account: str, user: str, known: Mapping[tuple[str, str], Mappin
 def _change(verb: str, words: Sequence[str]) -> int:
     kind = _kind(words[0] if words else "")
     if kind not in ("account", "user"):
-        raise OptionError(f"error: a {kind} can't be changed here")
+        raise OptionError(f"error: Cannot change {kind} entries. Only accounts and users can be changed.")
     words = [word for word in words[1:] if word.lower() not in ("set", "where")]
     given = {name.lower(): value for name, equals, value in (word.partition("=") for word in words) if equals}
     names = [word for word in words if "=" not in word] or given.pop("name", given.pop(kind, "")).split(",")
@@ -163,7 +163,9 @@ def _setting(kind: str, field: str, value: str) -> dict[str, Any]:
                 elif name == "mem":
                     limits["memory_bytes_max"] = 0 if amount == "-1" else parse_memory(amount, "mem")
                 else:
-                    raise OptionError(f"error: limits are there for cpu and mem, not for {name}={amount}")
+                    raise OptionError(
+                        f"error: Cannot set the limit {name}={amount}. Only cpu and mem limits are supported."
+                    )
             return limits
         case "description" | "organization" | "cluster" | "adminlevel":
             return {}

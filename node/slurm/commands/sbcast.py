@@ -44,7 +44,7 @@ def main(arguments: Sequence[str]) -> int:
     except OSError as error:
         raise OptionError(f"error: Can't open `{source}`: {error.strerror}") from None
     if not stat.S_ISREG(facts.st_mode):
-        raise OptionError(f"error: Can't copy `{source}`: it is no plain file")
+        raise OptionError(f"error: Can't copy `{source}`: not a regular file")
     os.dup2(descriptor, 0)
     kept = str(facts.st_mtime) if "preserve" in parsed else ""
     mode = f"{stat.S_IMODE(facts.st_mode) & 0o777:o}"

@@ -29,22 +29,18 @@ OPTIONS = table_of(
 
 INVALID_JOB = "Invalid job id specified"
 NODE_FIELDS = ("State", "Reason")
-MORE_HELP = """
-
-Valid <COMMAND> values are:
-  show <ENTITY> [<ID>]                    job, step, node, partition, reservation, license, config, hostnames, hostlist
-  hold, release, requeue, requeuehold, suspend, resume <JOB_LIST>
-  update <SPECIFICATIONS>                 JobId=, NodeName= or PartitionName=, and what is to be
-  wait_job <JOB>
-  write batch_script <JOB> [<FILE>]
-  ping, reconfigure, version
-"""
+MORE_HELP = (
+    "\n\nValid <COMMAND> values are:\n  show <ENTITY> [<ID>]                    job, step, node, partition, "
+    "reservation, license, config, hostnames, hostlist\n  hold, release, requeue, requeuehold, suspend, resume "
+    "<JOB_LIST>\n  update <SPECIFICATIONS>                 JobId=, NodeName= or PartitionName=, followed by the new "
+    "values\n  wait_job <JOB>\n  write batch_script <JOB> [<FILE>]\n  ping, reconfigure, version\n"
+)
 
 
 def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if not parsed.words:
-        raise OptionError("error: give a command, such as `show job 1001`; there is no prompt here")
+        raise OptionError("error: Interactive mode is not supported. Specify a command, such as `show job 1001`.")
     verb, *words = parsed.words
     orders: dict[str, Callable[[list[str]], int]] = {
         "show": lambda words: show(
@@ -138,7 +134,7 @@ def _update(words: Sequence[str]) -> int:
                     raise
                 print(f"scontrol: {problem}\nslurm_update error: Invalid user id", file=sys.stderr)
                 return 1
-    raise OptionError("error: update what? Use JobId=, NodeName= or PartitionName=")
+    raise OptionError("error: Specify what to update with JobId=, NodeName= or PartitionName=")
 
 
 def _whole(given: Mapping[str, str], known: Sequence[str]) -> dict[str, str]:

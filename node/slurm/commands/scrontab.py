@@ -24,11 +24,10 @@ from node.slurm.sbatch_options import SBATCH
 OPTIONS = table_of(values="user/u", flags="edit/e list/l remove/r verbose/v help usage version/V")
 PREFIX = "scrontab-"
 """Begins the names of schedules that are entries; their numbers follow."""
-EXAMPLE = """# Each entry is a job that runs again and again, on the options of the #SCRON lines right above it:
-#
-# #SCRON --time=1:00:00 --mem=1G
-# 0 3 * * * $HOME/backup.sh
-"""
+EXAMPLE = (
+    "# Each entry is a recurring job. It uses the options of the #SCRON lines directly above it:\n#\n# #SCRON "
+    "--time=1:00:00 --mem=1G\n# 0 3 * * * $HOME/backup.sh\n"
+)
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -45,7 +44,9 @@ def main(arguments: Sequence[str]) -> int:
     elif "remove" in parsed:
         _remove(agent, installed, whose)
     elif whose:
-        raise OptionError("error: jobs run as who submits them: another user's crontab can be listed and removed")
+        raise OptionError(
+            "error: Another user's crontab can only be listed or removed, because jobs run as the submitting user."
+        )
     elif parsed.words:
         text = sys.stdin.read() if parsed.words == ["-"] else _read(parsed.words[0])
         _install(agent, text, installed)
@@ -71,7 +72,7 @@ def _read(path: str) -> str:
     except OSError as error:
         raise OptionError(f"error: {path}: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise OptionError(f"error: {path} is no text in UTF-8") from None
+        raise OptionError(f"error: {path} is not valid UTF-8") from None
 
 
 def _install(agent: Agent, text: str, installed: Sequence[dict[str, Any]]) -> None:

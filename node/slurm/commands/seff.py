@@ -29,13 +29,13 @@ def main(arguments: Sequence[str]) -> int:
     """Tell of each job, or element of an array."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if not parsed.words:
-        raise OptionError("error: expected the id of a job, such as 1001 or 1001_3")
+        raise OptionError("error: Specify a job ID, such as 1001 or 1001_3.")
     code = 0
     for word in parsed.words:
         try:
             job, ranges = parse_job(word)
         except InvalidValue:
-            raise OptionError(f"error: {word!r} is no id of a job") from None
+            raise OptionError(f"error: {word!r} is not a valid job ID.") from None
         jobs = Agent().jobs(ids=job, tasks="all")
         if not jobs:
             print(f"Job not found: {word}", file=sys.stderr)
@@ -60,7 +60,11 @@ def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
     report = [f"Job ID: {line.id if ranges else job['id']}", "Cluster: fofoca"]
     report.append(f"User/Group: {job['owner']}/{group_name(line.asked.get('gid') or 0)}")
     if use is None or line.state == "RUNNING":
-        return [*report, f"State: {line.state}", "Efficiency is known when it has ended (sstat tells of what runs)."]
+        return [
+            *report,
+            f"State: {line.state}",
+            "Efficiency is available after the job has finished. Use sstat for running jobs.",
+        ]
     report.append(f"State: {line.state} (exit code {code})")
     return [*report, *_efficiency(line, use), *(f"Advice: {each}" for each in advice(line.asked, use))]
 

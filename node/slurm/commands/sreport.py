@@ -61,11 +61,9 @@ REPORTS = {
         f"Top {TOP} Users", "cluster,login,propername,account,used,energy", lambda used: list(_by_user(used))[:TOP]
     ),
 }
-MORE_HELP = f"""
-
-Reports: {", ".join(REPORTS)}
-Behind one: start=TIME end=TIME accounts=LIST users=LIST format=LIST
-"""
+MORE_HELP = (
+    f"\n\nReports: {', '.join(REPORTS)}\nReport options: start=TIME end=TIME accounts=LIST users=LIST format=LIST\n"
+)
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -81,7 +79,7 @@ def main(arguments: Sequence[str]) -> int:
     )
     unit = next((unit for unit in UNITS if unit.startswith(parsed.get("time", "minutes").lower())), "")
     if not unit:
-        raise OptionError(f"error: Usage is told in {', '.join(UNITS)}, not in {parsed.get('time')}")
+        raise OptionError(f"error: Unsupported time unit {parsed.get('time')!r}. Use one of {', '.join(UNITS)}.")
     rows = report.rows(_used(Agent().get("/v1/usage", first=_day(start_s), last=_day(end_s - 1)), given))
     if "noheader" not in parsed:
         line = "-" * 80
@@ -98,7 +96,7 @@ def _report(words: Sequence[str]) -> Report:
     for names, report in REPORTS.items():
         if len(words) == 2 and all(map(str.startswith, names.split(), words)):
             return report
-    raise OptionError(f"error: Not valid report {' '.join(words)!r}; there are: {', '.join(REPORTS)}")
+    raise OptionError(f"error: Not valid report {' '.join(words)!r}. Available reports: {', '.join(REPORTS)}")
 
 
 def _day(unix_s: float) -> str:

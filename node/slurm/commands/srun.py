@@ -39,7 +39,8 @@ def main(arguments: Sequence[str]) -> int:
         return code
     if ":" in parsed.words:
         raise OptionError(
-            "error: a ':' parts commands for the components of a job; submit one by sbatch (#SBATCH hetjob)"
+            "error: ':' separates commands for the components of a heterogeneous job. "
+            "Submit one with sbatch (#SBATCH hetjob)."
         )
     if not job:
         return _in_new_job(parsed)

@@ -165,7 +165,7 @@ class Claim:
                     break
             threading.Thread(target=lambda: list(output), daemon=True).start()
         if not line.endswith(b"\n"):
-            raise NodeError("this job's steps can't be counted; does it still run?")
+            raise NodeError("Cannot register a step in this job. Check that the job is still running.")
         self.step, self.gpu_mask, *self.nodes = map(int, line.split())
 
     def end(self, code: int) -> None:

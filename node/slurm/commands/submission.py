@@ -35,7 +35,7 @@ def on_enough_nodes(ask: Ask, options: Mapping[str, str], send: Callable[[Mappin
         if nodes <= len(there) or "ntasks" not in options:
             raise
         sentence = str(refused).rpartition("\n")[2]
-        raise NotTaken(f"{tasks_need(options, nodes)}, and there are {len(there)}\n{sentence}") from None
+        raise NotTaken(f"{tasks_need(options, nodes)}, but the cluster has {len(there)}\n{sentence}") from None
 
 
 def submit(ask: Ask, body: Mapping[str, Any], failed: str) -> int:

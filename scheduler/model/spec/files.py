@@ -127,30 +127,58 @@ class Files(Part, frozen=True):
 
 
 def check(files: Files) -> None:
-    require(len(files.volumes) <= MOUNTS_MAX, "files.volumes", len(files.volumes), f"at most {MOUNTS_MAX}")
-    require(len(files.tmpfs) <= MOUNTS_MAX, "files.tmpfs", len(files.tmpfs), f"at most {MOUNTS_MAX}")
+    require(
+        len(files.volumes) <= MOUNTS_MAX,
+        "files.volumes",
+        len(files.volumes),
+        f"A job can mount at most {MOUNTS_MAX} volumes.",
+    )
+    require(
+        len(files.tmpfs) <= MOUNTS_MAX,
+        "files.tmpfs",
+        len(files.tmpfs),
+        f"A job can have at most {MOUNTS_MAX} tmpfs mounts.",
+    )
     for volume in files.volumes:
         require(
-            _NAME.fullmatch(volume.name), "files.volumes.name", volume.name, "name a volume of the nodes' operators"
+            _NAME.fullmatch(volume.name),
+            "files.volumes.name",
+            volume.name,
+            "Use the name of a volume that an operator has defined.",
         )
         _check_folder(volume.folder)
     with_paths = [volume.target for volume in files.volumes if volume.folder]
     for target in files.volume_files:
         good = target in with_paths and len(files.volume_files) <= MOUNTS_MAX
-        require(good, "files.volume_files", target, "the target of a volume with the file's path, such as data/app.db")
+        require(
+            good,
+            "files.volume_files",
+            target,
+            "Use the target of a volume that includes the path of a file, such as data/app.db.",
+        )
     for each in files.tmpfs:
         good = TMPFS_BYTES_MIN <= each.size_bytes <= BYTES_MAX
-        require(good, "files.tmpfs.size_bytes", each.size_bytes, f"at least {TMPFS_BYTES_MIN} bytes")
+        require(good, "files.tmpfs.size_bytes", each.size_bytes, f"The size must be at least {TMPFS_BYTES_MIN} bytes.")
     if files.scratch is not None:
         good = SCRATCH_BYTES_MIN <= files.scratch.size_bytes <= BYTES_MAX
-        require(good, "files.scratch.size_bytes", files.scratch.size_bytes, f"at least {SCRATCH_BYTES_MIN >> 20}M")
+        require(
+            good,
+            "files.scratch.size_bytes",
+            files.scratch.size_bytes,
+            f"The size must be at least {SCRATCH_BYTES_MIN >> 20}M.",
+        )
     good = files.root_bytes == 0 or SCRATCH_BYTES_MIN <= files.root_bytes <= BYTES_MAX
-    require(good, "files.root_bytes", files.root_bytes, f"at least {SCRATCH_BYTES_MIN >> 20}M, or 0: as the node says")
+    require(
+        good,
+        "files.root_bytes",
+        files.root_bytes,
+        f"Use at least {SCRATCH_BYTES_MIN >> 20}M, or 0 for the node's default.",
+    )
     good = files.shm_bytes == 0 or TMPFS_BYTES_MIN <= files.shm_bytes <= BYTES_MAX
-    expected = f"at least {TMPFS_BYTES_MIN} bytes, or 0: half of the task's memory"
+    expected = f"Use at least {TMPFS_BYTES_MIN} bytes, or 0 for half of the task's memory."
     require(good, "files.shm_bytes", files.shm_bytes, expected)
     good = 0 <= files.free_bytes <= BYTES_MAX
-    require(good, "files.free_bytes", files.free_bytes, f"a number of bytes, {BYTES_MAX >> 40}T at most")
+    require(good, "files.free_bytes", files.free_bytes, f"Use a size from 0 to {BYTES_MAX >> 40}T.")
     _check_secrets(files.secrets)
     _check_contents("files.secrets", files.secrets)
     _check_contents("files.configs", files.configs)
@@ -167,27 +195,44 @@ def needs(files: Files) -> Iterator[Need]:
 def _check_folder(folder: str) -> None:
     words = folder.split("/") if folder else []
     plain = all(word not in ("", ".", "..") for word in words) and len(folder) <= FOLDER_LENGTH_MAX
-    expected = "a path below the volume's root, without '..' and not starting with '/'"
+    expected = "Use a path relative to the volume's root, without '..' or a leading '/'."
     require(plain and "\0" not in folder and "\n" not in folder, "files.volumes.folder", folder, expected)
 
 
 def _check_secrets(secrets: tuple[Secret, ...]) -> None:
     """Values are not named in refusals: they would end in logs and on screens."""
     names = [secret.name for secret in secrets]
-    require(len(set(names)) == len(names), "files.secrets", names, "each name once")
+    require(len(set(names)) == len(names), "files.secrets", names, "Each secret must have a unique name.")
     for secret in secrets:
-        require(_SECRET_NAME.fullmatch(secret.name), "files.secrets.name", secret.name, "a plain file name")
+        require(
+            _SECRET_NAME.fullmatch(secret.name),
+            "files.secrets.name",
+            secret.name,
+            "Use a file name of 1 to 63 letters, digits, '.', '_' or '-'.",
+        )
         good = secret.user_id is None or 0 <= secret.user_id <= USER_ID_MAX
-        require(good, "files.secrets.user_id", secret.user_id, f"a user id inside the container, 0 to {USER_ID_MAX}")
+        require(
+            good,
+            "files.secrets.user_id",
+            secret.user_id,
+            f"Use a user ID inside the container, from 0 to {USER_ID_MAX}.",
+        )
 
 
 def _check_contents(field: str, files: tuple[Secret, ...] | tuple[Config, ...]) -> None:
-    require(len(files) <= SECRETS_MAX, field, len(files), f"at most {SECRETS_MAX}")
+    require(len(files) <= SECRETS_MAX, field, len(files), f"A job can have at most {SECRETS_MAX} of these files.")
     for each in files:
         size = len(each.content) or len(each.sealed) - SEAL_BYTES
-        require(size <= SECRET_BYTES_MAX, f"{field} {each.path}", f"{size} bytes", f"{SECRET_BYTES_MAX} at most")
-        require(not each.content, f"{field} {each.path}", "in clear", "seal it before the job is taken")
-        require(each.sealed, f"{field} {each.path}", "empty", "give it a content")
+        require(
+            size <= SECRET_BYTES_MAX, f"{field} {each.path}", f"{size} bytes", f"The limit is {SECRET_BYTES_MAX} bytes."
+        )
+        require(
+            not each.content,
+            f"{field} {each.path}",
+            "plaintext",
+            "The content must be encrypted before the job is accepted.",
+        )
+        require(each.sealed, f"{field} {each.path}", "empty", "The content must not be empty.")
 
 
 def _targets(files: Files) -> list[tuple[str, str]]:
@@ -204,10 +249,15 @@ def _check_targets(files: Files) -> None:
     holders |= {each.target for each in files.tmpfs}
     taken = list(_KERNELS_OWN)
     for field, target in _targets(files):
-        expected = "an absolute path of letters, digits and _ . + -, such as /data/in"
+        expected = "Use an absolute path of letters, digits, '_', '.', '+' and '-', such as /data/in."
         require(_TARGET.fullmatch(target) and len(target) <= FOLDER_LENGTH_MAX, field, target, expected)
         for other in taken:
             outer, inner = sorted((target, other), key=len)
             apart = not f"{inner}/".startswith(f"{outer}/") or (outer != inner and outer in holders)
-            require(apart, field, target, f"a path neither above nor below {other}")
+            require(
+                apart,
+                field,
+                target,
+                f"The path overlaps {other}. Use a path that neither contains it nor is inside it.",
+            )
         taken.append(target)

@@ -24,13 +24,11 @@ class Gang(Part, frozen=True):
 
 
 def check(gang: Gang) -> None:
-    require(
-        1 <= gang.nodes <= GANG_NODES_MAX, "gang.nodes", gang.nodes, f"use a number of nodes from 1 to {GANG_NODES_MAX}"
-    )
+    require(1 <= gang.nodes <= GANG_NODES_MAX, "gang.nodes", gang.nodes, f"Use 1 to {GANG_NODES_MAX} nodes.")
     require(
         1 <= gang.tasks_per_node <= TASKS_PER_NODE_MAX,
         "gang.tasks_per_node",
         gang.tasks_per_node,
-        f"use a number from 1 to {TASKS_PER_NODE_MAX}",
+        f"Use a number from 1 to {TASKS_PER_NODE_MAX}.",
     )
-    require(gang.size <= GANG_TASKS_MAX, "gang", gang.size, f"a gang has at most {GANG_TASKS_MAX} tasks in all")
+    require(gang.size <= GANG_TASKS_MAX, "gang", gang.size, f"A gang can have at most {GANG_TASKS_MAX} tasks in total.")

@@ -82,21 +82,23 @@ class ImageHealth(Part, frozen=True):
 
 def check(health: Health) -> None:
     kinds = [name for name in ("command", "tcp", "http") if getattr(health, name)]
-    require(len(kinds) == 1, "life.health", " and ".join(kinds) or "nothing", "exactly one of command, tcp and http")
+    require(
+        len(kinds) == 1, "life.health", " and ".join(kinds) or "nothing", "Set exactly one of command, tcp and http."
+    )
     _check_command(health.command)
-    require(0 <= health.tcp <= PORT_MAX, "life.health.tcp", health.tcp, "a port from 1 to 65535")
+    require(0 <= health.tcp <= PORT_MAX, "life.health.tcp", health.tcp, "Use a port from 1 to 65535.")
     if health.http is not None:
         _check_http(health.http)
     for name in ("interval_s", "timeout_s"):
         value = getattr(health, name)
         good = math.isfinite(value) and PERIOD_S_MIN <= value <= PERIOD_S_MAX
-        require(good, f"life.health.{name}", value, f"seconds, from {PERIOD_S_MIN:g} to a day")
+        require(good, f"life.health.{name}", value, f"Use a duration from {PERIOD_S_MIN:g} seconds to one day.")
     start_s = health.start_period_s
     good = math.isfinite(start_s) and 0 <= start_s <= PERIOD_S_MAX
-    require(good, "life.health.start_period_s", start_s, "seconds, from 0 to a day")
+    require(good, "life.health.start_period_s", start_s, "Use a duration from 0 seconds to one day.")
     for name in ("failures_max", "successes_min"):
         value = getattr(health, name)
-        require(1 <= value <= COUNT_MAX, f"life.health.{name}", value, f"from 1 to {COUNT_MAX}")
+        require(1 <= value <= COUNT_MAX, f"life.health.{name}", value, f"Use a number from 1 to {COUNT_MAX}.")
 
 
 def needs(health: Health) -> Iterator[Need]:
@@ -106,17 +108,34 @@ def needs(health: Health) -> Iterator[Need]:
 def _check_command(command: tuple[str, ...]) -> None:
     size = sum(len(word.encode()) for word in command)
     plain = size <= COMMAND_BYTES_MAX and not any("\0" in word for word in command)
-    require(plain, "life.health.command", f"{size} bytes", f"words without NUL, {COMMAND_BYTES_MAX} bytes at most")
-    require(not command or command[0], "life.health.command", list(command), "a command to run, then its arguments")
+    require(
+        plain,
+        "life.health.command",
+        f"{size} bytes",
+        f"The command must not contain NUL bytes or exceed {COMMAND_BYTES_MAX} bytes.",
+    )
+    require(
+        not command or command[0], "life.health.command", list(command), "Give a command, followed by its arguments."
+    )
 
 
 def _check_http(http: HttpCheck) -> None:
-    require(1 <= http.port <= PORT_MAX, "life.health.http.port", http.port, "a port from 1 to 65535")
-    expected = "a path such as /healthz, without blanks, 1024 characters at most"
+    require(1 <= http.port <= PORT_MAX, "life.health.http.port", http.port, "Use a port from 1 to 65535.")
+    expected = "Use a path such as /healthz, without spaces and with at most 1024 characters."
     require(_PATH.fullmatch(http.path), "life.health.http.path", http.path, expected)
-    require(_HOST.fullmatch(http.host), "life.health.http.host", http.host, "a host's name, as in a Host header")
+    require(
+        _HOST.fullmatch(http.host),
+        "life.health.http.host",
+        http.host,
+        "Use a host name that is valid in a Host header.",
+    )
     for name in ("status_min", "status_max"):
         value = getattr(http, name)
-        require(100 <= value <= 599, f"life.health.http.{name}", value, "a status from 100 to 599")
+        require(100 <= value <= 599, f"life.health.http.{name}", value, "Use an HTTP status code from 100 to 599.")
     good = http.status_min <= http.status_max
-    require(good, "life.health.http.status_max", http.status_max, f"at least status_min ({http.status_min})")
+    require(
+        good,
+        "life.health.http.status_max",
+        http.status_max,
+        f"The value must be at least status_min, which is {http.status_min}.",
+    )

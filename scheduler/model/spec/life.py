@@ -60,9 +60,9 @@ class Life(Part, frozen=True):
 def check(life: Life) -> None:
     for name, value in (("backoff_s", life.backoff_s), ("backoff_max_s", life.backoff_max_s)):
         good = math.isfinite(value) and 0 <= value <= BACKOFF_MAX_S
-        require(good, f"life.{name}", value, "seconds, from 0 (the cluster's own) to a day")
+        require(good, f"life.{name}", value, "Use a duration of up to one day, or 0 for the cluster's setting.")
     ordered = not life.backoff_max_s or life.backoff_s <= life.backoff_max_s
-    require(ordered, "life.backoff_max_s", life.backoff_max_s, "at least life.backoff_s")
+    require(ordered, "life.backoff_max_s", life.backoff_max_s, "The value must be at least life.backoff_s.")
     if life.health is not None:
         health.check(life.health)
     if life.image_health is not None:
@@ -71,12 +71,20 @@ def check(life: Life) -> None:
 
 
 def _check_signals(life: Life) -> None:
-    expected = f"one of {', '.join(SIGNALS)}"
+    expected = f"Use one of: {', '.join(SIGNALS)}."
     for name, value in (("stop_signal", life.stop_signal), ("warn_signal", life.warn_signal)):
         require(not value or value in SIGNALS, f"life.{name}", value, expected)
     good = math.isfinite(life.warn_s) and 0 <= life.warn_s <= WARN_MAX_S
-    require(good, "life.warn_s", life.warn_s, "seconds, up to a week")
+    require(good, "life.warn_s", life.warn_s, "Use a duration from 0 seconds to one week.")
     require(
-        bool(life.warn_signal) == (life.warn_s > 0), "life.warn_s", life.warn_s, "more than 0 with life.warn_signal"
+        bool(life.warn_signal) == (life.warn_s > 0),
+        "life.warn_s",
+        life.warn_s,
+        "Set life.warn_signal together with a positive life.warn_s, or set neither.",
     )
-    require(life.warn_signal or not life.warn_alone, "life.warn_alone", life.warn_alone, "given with life.warn_signal")
+    require(
+        life.warn_signal or not life.warn_alone,
+        "life.warn_alone",
+        life.warn_alone,
+        "This option requires life.warn_signal.",
+    )

@@ -92,70 +92,120 @@ def check(limits: Limits) -> None:
 def _check_memory(limits: Limits) -> None:
     for field in ("swap_bytes", "memory_soft_bytes", "memory_high_bytes"):
         value = getattr(limits, field)
-        require(0 <= value <= AMOUNT_MAX, f"limits.{field}", value, "bytes, or 0 for none")
+        require(0 <= value <= AMOUNT_MAX, f"limits.{field}", value, "Use a positive number of bytes, or 0 for none.")
     swappiness = limits.swappiness
-    require(swappiness is None or 0 <= swappiness <= 100, "limits.swappiness", swappiness, "from 0 to 100")
+    require(
+        swappiness is None or 0 <= swappiness <= 100, "limits.swappiness", swappiness, "Use a number from 0 to 100."
+    )
     sizes = [each.page for each in limits.huge_pages]
-    require(len(set(sizes)) == len(sizes), "limits.huge_pages", ", ".join(sizes), "each page size once")
+    require(len(set(sizes)) == len(sizes), "limits.huge_pages", ", ".join(sizes), "List each page size only once.")
     for each in limits.huge_pages:
         page = _PAGE.fullmatch(each.page)
-        require(page, "limits.huge_pages.page", each.page, "a page size such as 2MB or 1GB")
+        require(page, "limits.huge_pages.page", each.page, "Use a page size such as 2MB or 1GB.")
         whole = page is not None and each.bytes % (int(page[1]) * _PAGE_UNITS[page[2]]) == 0
-        expected = f"bytes, 0 or more, a whole number of pages of {each.page}"
+        expected = f"Use a non-negative multiple of the page size, {each.page}."
         require(whole and 0 <= each.bytes <= AMOUNT_MAX, "limits.huge_pages.bytes", each.bytes, expected)
 
 
 def _check_cpu(limits: Limits) -> None:
     weight, period = limits.cpu_weight, limits.cpu_period_us
-    require(weight is None or 1 <= weight <= 10_000, "limits.cpu_weight", weight, "from 1 to 10000 (100: one core's)")
-    require(1_000 <= period <= 1_000_000, "limits.cpu_period_us", period, "from 1000 to 1000000 microseconds")
+    require(
+        weight is None or 1 <= weight <= 10_000,
+        "limits.cpu_weight",
+        weight,
+        "Use a number from 1 to 10000. One core corresponds to 100.",
+    )
+    require(1_000 <= period <= 1_000_000, "limits.cpu_period_us", period, "Use 1000 to 1000000 microseconds.")
     for field in ("cores", "memory_nodes"):
         text = getattr(limits, field)
-        require(not text or members(text), f"limits.{field}", text, "a list such as 0-3,8, numbers below 4096")
+        require(not text or members(text), f"limits.{field}", text, "Use a list of numbers below 4096, such as 0-3,8.")
     count = limits.exclusive_cores
-    require(0 <= count <= CORES_MAX, "limits.exclusive_cores", count, f"from 0 to {CORES_MAX}")
-    require(not (count and limits.cores), "limits.cores", limits.cores, "left out beside exclusive_cores")
+    require(0 <= count <= CORES_MAX, "limits.exclusive_cores", count, f"Use a number from 0 to {CORES_MAX}.")
+    require(
+        not (count and limits.cores),
+        "limits.cores",
+        limits.cores,
+        "This option cannot be combined with exclusive_cores.",
+    )
 
 
 def _check_disks(limits: Limits) -> None:
     weight = limits.disk_weight
-    require(weight is None or 1 <= weight <= 1_000, "limits.disk_weight", weight, "from 1 to 1000 (100: as others)")
+    require(
+        weight is None or 1 <= weight <= 1_000,
+        "limits.disk_weight",
+        weight,
+        "Use a number from 1 to 1000. The normal weight is 100.",
+    )
     disks = [each.disk for each in limits.disks]
-    require(len(disks) <= 8 and len(set(disks)) == len(disks), "limits.disks", ", ".join(disks), "8 at most, each once")
+    require(
+        len(disks) <= 8 and len(set(disks)) == len(disks),
+        "limits.disks",
+        ", ".join(disks),
+        "List at most 8 disks, each only once.",
+    )
     for each in limits.disks:
-        require(not each.disk or _NAME.fullmatch(each.disk), "limits.disks.disk", each.disk, "a disk by its name")
+        require(
+            not each.disk or _NAME.fullmatch(each.disk),
+            "limits.disks.disk",
+            each.disk,
+            "Use the name of a disk that an operator has defined.",
+        )
         rates = {"read_bytes": 1, "write_bytes": 1, "read_ops": 1, "write_ops": 1}
         for field in rates:
             value = getattr(each, field)
-            require(0 <= value <= AMOUNT_MAX, f"limits.disks.{field}", value, "0 (not limited) or more, per second")
-        require(any(getattr(each, field) for field in rates), "limits.disks", each.disk, "at least one rate of a disk")
+            require(
+                0 <= value <= AMOUNT_MAX,
+                f"limits.disks.{field}",
+                value,
+                "Use a positive rate per second, or 0 for no limit.",
+            )
+        require(
+            any(getattr(each, field) for field in rates),
+            "limits.disks",
+            each.disk,
+            "Set at least one rate for the disk.",
+        )
 
 
 def _check_names(limits: Limits) -> None:
     devices = limits.devices
     require(
-        len(devices) <= 16 and len(set(devices)) == len(devices), "limits.devices", devices, "16 at most, each once"
+        len(devices) <= 16 and len(set(devices)) == len(devices),
+        "limits.devices",
+        devices,
+        "List at most 16 devices, each only once.",
     )
     for name in devices:
-        require(_NAME.fullmatch(name), "limits.devices", name, "a device by its name, such as fuse; no path")
+        require(_NAME.fullmatch(name), "limits.devices", name, "Use a device name such as fuse, not a path.")
 
 
 def _check_net(limits: Limits) -> None:
     text = limits.net_class
-    require(not text or _CLASS.fullmatch(text), "limits.net_class", text, "a traffic class such as 1:10 (hexadecimal)")
+    require(
+        not text or _CLASS.fullmatch(text), "limits.net_class", text, "Use a hexadecimal traffic class such as 1:10."
+    )
 
 
 def _check_rlimits(rlimits: tuple[Rlimit, ...]) -> None:
     names = [each.name for each in rlimits]
-    require(len(set(names)) == len(names), "limits.rlimits", ", ".join(names), "each name once")
+    require(len(set(names)) == len(names), "limits.rlimits", ", ".join(names), "List each limit only once.")
     for each in rlimits:
-        require(each.name in RLIMITS, "limits.rlimits.name", each.name, f"one of {', '.join(RLIMITS)}")
+        require(each.name in RLIMITS, "limits.rlimits.name", each.name, f"Use one of: {', '.join(RLIMITS)}.")
         for value in (each.soft, each.ceiling):
             require(
-                UNLIMITED <= value <= AMOUNT_MAX, f"limits.rlimits.{each.name}", value, "a number, or -1: unlimited"
+                UNLIMITED <= value <= AMOUNT_MAX,
+                f"limits.rlimits.{each.name}",
+                value,
+                "Use a non-negative number, or -1 for unlimited.",
             )
         order = each.ceiling == UNLIMITED or UNLIMITED < each.soft <= each.ceiling
-        require(order, f"limits.rlimits.{each.name}", f"{each.soft}:{each.ceiling}", "a soft limit up to the hard one")
+        require(
+            order,
+            f"limits.rlimits.{each.name}",
+            f"{each.soft}:{each.ceiling}",
+            "The soft limit must not exceed the hard limit.",
+        )
 
 
 def cpu_limit_milli_min(period_us: int) -> int:

@@ -79,25 +79,55 @@ def check(networking: Networking) -> None:
     for field in ("rate_in", "rate_out"):
         rate = getattr(networking, field)
         good = rate == 0 or RATE_BYTES_MIN <= rate <= RATE_BYTES_MAX
-        require(good, f"networking.{field}", rate, f"0 (not limited), or from {RATE_BYTES_MIN} bytes per second")
+        require(
+            good, f"networking.{field}", rate, f"Use at least {RATE_BYTES_MIN} bytes per second, or 0 for no limit."
+        )
     mac, mtu, networks = networking.mac, networking.mtu, networking.networks
-    require(not mac or _is_own(mac), "networking.mac", mac, "an address such as 02:00:00:00:00:01, the first byte x2")
-    require(mtu is None or MTU_MIN <= mtu <= MTU_MAX, "networking.mtu", mtu, f"from {MTU_MIN} to {MTU_MAX} bytes")
+    require(
+        not mac or _is_own(mac),
+        "networking.mac",
+        mac,
+        "Use a locally administered address such as 02:00:00:00:00:01. The first byte must end in 2, 6, a or e.",
+    )
+    require(mtu is None or MTU_MIN <= mtu <= MTU_MAX, "networking.mtu", mtu, f"Use {MTU_MIN} to {MTU_MAX} bytes.")
     once = len(networks) <= NETWORKS_MAX and len(set(networks)) == len(networks)
-    require(once, "networking.networks", ", ".join(networks), f"{NETWORKS_MAX} at most, each once")
+    require(once, "networking.networks", ", ".join(networks), f"List at most {NETWORKS_MAX} networks, each only once.")
     for name in networks:
-        require(_NAME.fullmatch(name), "networking.networks", name, "a network by the name its operators gave it")
+        require(
+            _NAME.fullmatch(name),
+            "networking.networks",
+            name,
+            "Use the name of a network that an operator has defined.",
+        )
     name = networking.traffic_class
-    require(not name or _NAME.fullmatch(name), "networking.traffic_class", name, "a class by its operators' name")
+    require(
+        not name or _NAME.fullmatch(name),
+        "networking.traffic_class",
+        name,
+        "Use the name of a traffic class that an operator has defined.",
+    )
     good = not networking.hostname or HOSTNAME_PATTERN.fullmatch(networking.hostname)
-    require(good, "networking.hostname", networking.hostname, "one label: letters, digits and -, 63 characters at most")
-    require(len(networking.hosts) <= HOSTS_MAX, "networking.hosts", len(networking.hosts), f"{HOSTS_MAX} at most")
+    require(
+        good,
+        "networking.hostname",
+        networking.hostname,
+        "Use a single DNS label of up to 63 letters, digits or hyphens.",
+    )
+    require(
+        len(networking.hosts) <= HOSTS_MAX,
+        "networking.hosts",
+        len(networking.hosts),
+        f"A job can add at most {HOSTS_MAX} hosts.",
+    )
     for host in networking.hosts:
-        require(_is_host(host), "networking.hosts", host, f"NAME=ADDRESS, or NAME={GATEWAY} for the task's node")
+        require(_is_host(host), "networking.hosts", host, f"Use NAME=ADDRESS, or NAME={GATEWAY} for the task's node.")
     count = len(networking.sysctls)
-    require(count <= SYSCTLS_MAX, "networking.sysctls", count, f"{SYSCTLS_MAX} at most")
+    require(count <= SYSCTLS_MAX, "networking.sysctls", count, f"A job can set at most {SYSCTLS_MAX} sysctls.")
     for each in networking.sysctls:
-        expected = "NAME=VALUE of a setting below net., such as net.core.somaxconn=1024: others are the node's"
+        expected = (
+            "Use NAME=VALUE with a name that starts with 'net.', such as net.core.somaxconn=1024. "
+            "Other parameters belong to the node."
+        )
         require(SYSCTL.fullmatch(each), "networking.sysctls", each, expected)
 
 
@@ -110,13 +140,18 @@ def _is_host(text: str) -> bool:
 
 
 def _check_published(ports: tuple[Publish, ...]) -> None:
-    require(len(ports) <= PORTS_MAX, "networking.publish", len(ports), f"{PORTS_MAX} ports at most")
+    require(len(ports) <= PORTS_MAX, "networking.publish", len(ports), f"A job can publish at most {PORTS_MAX} ports.")
     for each in ports:
-        require(1 <= each.port <= 65_535, "networking.publish.port", each.port, "from 1 to 65535")
-        require(0 <= each.host_port <= 65_535, "networking.publish.host_port", each.host_port, "0, or up to 65535")
+        require(1 <= each.port <= 65_535, "networking.publish.port", each.port, "Use a port from 1 to 65535.")
+        require(
+            0 <= each.host_port <= 65_535,
+            "networking.publish.host_port",
+            each.host_port,
+            "Use a port from 1 to 65535, or 0 to let the node pick one.",
+        )
     chosen = [f"{each.host_port}/{each.protocol.value}" for each in ports if each.host_port]
     twice = ", ".join(sorted({each for each in chosen if chosen.count(each) > 1}))
-    require(not twice, "networking.publish.host_port", twice, "each port of the host once")
+    require(not twice, "networking.publish.host_port", twice, "Use each host port only once.")
 
 
 def _is_own(mac: str) -> bool:

@@ -36,7 +36,12 @@ class Notify(Part, frozen=True):
 def check(notify: Notify) -> None:
     url, mail = notify.url, notify.mail
     good = not url or (len(url) <= URL_LENGTH_MAX and URL.fullmatch(url) is not None)
-    require(good, "notify.url", url[:80], "http://HOST/PATH or https://..., without a user and a fragment")
+    require(good, "notify.url", url[:80], "Use an http:// or https:// URL without a user name or a fragment.")
     good = len(notify.addresses) <= ADDRESSES_MAX and all(map(MAIL.fullmatch, notify.addresses or [mail] * bool(mail)))
-    require(good, "notify.mail", mail[:80], f"an address such as ana@example.org, or a user; {ADDRESSES_MAX} at most")
-    require(notify.on, "notify.on", notify.on, f"some of {', '.join(Occasion)}")
+    require(
+        good,
+        "notify.mail",
+        mail[:80],
+        f"Use up to {ADDRESSES_MAX} user names or email addresses, such as ana@example.org.",
+    )
+    require(notify.on, "notify.on", notify.on, f"Use one or more of: {', '.join(Occasion)}.")

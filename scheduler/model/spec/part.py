@@ -14,7 +14,7 @@ from scheduler.model.errors import InvalidSpec
 
 VARIABLE = re.compile(r"[^=\0]{1,255}")
 """The name of an environment variable, which need not be one for a shell: Spring reads `spring.profiles.active`."""
-VARIABLE_EXPECTED = "a name of 1 to 255 characters without ="
+VARIABLE_EXPECTED = "Use a variable name of 1 to 255 characters without '='."
 
 
 class Part(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):

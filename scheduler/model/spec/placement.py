@@ -45,22 +45,31 @@ class Placement(Part, frozen=True):
 
 def check(placement: Placement) -> None:
     for field in ("near", "apart", "prefer_near", "prefer_apart"):
-        _check_each(f"placement.{field}", getattr(placement, field), _TARGET, "id:JOB, name:NAME or label:LABEL")
-    _check_each("placement.labels", placement.labels, _JOB_LABEL, "letters, digits and . _ - / =")
+        _check_each(f"placement.{field}", getattr(placement, field), _TARGET, "Use id:JOB, name:NAME or label:LABEL.")
+    _check_each(
+        "placement.labels", placement.labels, _JOB_LABEL, "Use 1 to 63 letters, digits, '.', '_', '-', '/' or '='."
+    )
     most = placement.per_node
-    require(0 <= most <= PER_NODE_MAX, "placement.per_node", most, f"a number up to {PER_NODE_MAX}; 0 is any")
+    require(
+        0 <= most <= PER_NODE_MAX, "placement.per_node", most, f"Use a number up to {PER_NODE_MAX}, or 0 for no limit."
+    )
     for field in ("spread", "prefer_spread"):
         label = getattr(placement, field)
-        require(not label or _NODE_LABEL.fullmatch(label), f"placement.{field}", label, "the name of a node's label")
+        require(
+            not label or _NODE_LABEL.fullmatch(label),
+            f"placement.{field}",
+            label,
+            "Use the name of a node label, such as rack.",
+        )
     require(
         not (placement.spread and placement.prefer_spread),
         "placement.prefer_spread",
         placement.prefer_spread,
-        "either spread or prefer_spread",
+        "Use either spread or prefer_spread, not both.",
     )
 
 
 def _check_each(field: str, words: tuple[str, ...], form: re.Pattern[str], expected: str) -> None:
-    require(len(words) <= RULES_MAX, field, len(words), f"{RULES_MAX} at most")
+    require(len(words) <= RULES_MAX, field, len(words), f"List at most {RULES_MAX} entries.")
     for word in words:
         require(form.fullmatch(word), field, word, expected)

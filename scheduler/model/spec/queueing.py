@@ -72,38 +72,66 @@ class Queueing(Part, frozen=True):
 
 def check(queueing: Queueing) -> None:
     begin = queueing.begin_unix_s
-    require(0 <= begin <= UNIX_MAX_S, "queueing.begin_unix_s", begin, "a time in seconds since 1970")
+    require(0 <= begin <= UNIX_MAX_S, "queueing.begin_unix_s", begin, "Use a Unix timestamp in seconds.")
     _check_after(queueing)
-    require(abs(queueing.nice) <= NICE_MAX, "queueing.nice", queueing.nice, f"from -{NICE_MAX} to {NICE_MAX}")
+    require(
+        abs(queueing.nice) <= NICE_MAX, "queueing.nice", queueing.nice, f"Use a number from -{NICE_MAX} to {NICE_MAX}."
+    )
     for field in ("account", "partition", "reservation"):
         name = getattr(queueing, field)
-        require(not name or _NAME.fullmatch(name), f"queueing.{field}", name, "a name")
+        require(
+            not name or _NAME.fullmatch(name),
+            f"queueing.{field}",
+            name,
+            "Use a name of 1 to 63 letters, digits, '.', '_' or '-'.",
+        )
     require(
-        len(queueing.licences) <= LICENCES_MAX, "queueing.licences", len(queueing.licences), f"{LICENCES_MAX} at most"
+        len(queueing.licences) <= LICENCES_MAX,
+        "queueing.licences",
+        len(queueing.licences),
+        f"A job can request at most {LICENCES_MAX} different licences.",
     )
     for name, count in queueing.licences.items():
-        require(_NAME.fullmatch(name), "queueing.licences", name, "a licence's name")
-        require(1 <= count <= 1 << 40, f"queueing.licences {name}", count, "a count from 1")
+        require(
+            _NAME.fullmatch(name),
+            "queueing.licences",
+            name,
+            "Use a licence name of 1 to 63 letters, digits, '.', '_' or '-'.",
+        )
+        require(1 <= count <= 1 << 40, f"queueing.licences {name}", count, "The count must be at least 1.")
 
 
 def _check_after(queueing: Queueing) -> None:
     after = queueing.after
-    require(len(after) <= DEPENDENCIES_MAX, "queueing.after", len(after), f"at most {DEPENDENCIES_MAX} dependencies")
-    require(len(set(after)) == len(after), "queueing.after", len(after), "each dependency once")
+    require(
+        len(after) <= DEPENDENCIES_MAX,
+        "queueing.after",
+        len(after),
+        f"A job can have at most {DEPENDENCIES_MAX} dependencies.",
+    )
+    require(len(set(after)) == len(after), "queueing.after", len(after), "List each dependency only once.")
     for each in after:
         _check_dependency(each)
     one_by_one = sum(each.kind is After.CORRESPONDING for each in after)
-    require(one_by_one <= 1, "queueing.after", f"{one_by_one} aftercorr", "aftercorr for one job at most")
     require(
-        not (one_by_one and queueing.after_any), "queueing.after_any", True, "aftercorr can't be one of alternatives"
+        one_by_one <= 1, "queueing.after", f"{one_by_one} aftercorr", "A job can have only one aftercorr dependency."
+    )
+    require(
+        not (one_by_one and queueing.after_any),
+        "queueing.after_any",
+        True,
+        "An aftercorr dependency cannot be one of several alternatives.",
     )
 
 
 def _check_dependency(each: Dependency) -> None:
-    require(each.job > 0, "queueing.after.job", each.job, "a job's id")
+    require(each.job > 0, "queueing.after.job", each.job, "Use a job ID.")
     good = math.isfinite(each.delay_s) and 0 <= each.delay_s <= DELAY_MAX_S
-    require(good, "queueing.after.delay_s", each.delay_s, "seconds, a year at most")
+    require(good, "queueing.after.delay_s", each.delay_s, "Use a duration from 0 seconds to one year.")
     delayed = each.delay_s > 0
     require(
-        not delayed or each.kind is After.AFTER, "queueing.after.delay_s", each.delay_s, "a delay with `after` only"
+        not delayed or each.kind is After.AFTER,
+        "queueing.after.delay_s",
+        each.delay_s,
+        "Only an `after` dependency can have a delay.",
     )

@@ -59,23 +59,55 @@ class Script(Part, frozen=True):
 
 def check(script: Script) -> None:
     text = script.text
-    require(len(text.encode()) <= TEXT_BYTES_MAX, "script.text", f"{len(text)} characters", "a script of 4 MiB at most")
-    require(not text or text.startswith("#!"), "script.text", text[:40], "a script that begins with #! and its shell")
+    require(
+        len(text.encode()) <= TEXT_BYTES_MAX, "script.text", f"{len(text)} characters", "A script can be at most 4 MiB."
+    )
+    require(
+        not text or text.startswith("#!"),
+        "script.text",
+        text[:40],
+        "The script must start with #! and an interpreter, such as #!/bin/sh.",
+    )
     for field in ("text", "directory", "stdin", "stdout", "stderr", "title", "comment", "file"):
-        require("\0" not in getattr(script, field), f"script.{field}", "", "a text without NUL")
-    require(not any("\0" in each for each in script.arguments), "script.arguments", "", "texts without NUL")
+        require("\0" not in getattr(script, field), f"script.{field}", "", "The value must not contain NUL bytes.")
+    require(
+        not any("\0" in each for each in script.arguments),
+        "script.arguments",
+        "",
+        "The arguments must not contain NUL bytes.",
+    )
     for field in ("stdin", "stdout", "stderr", "file"):
         path = getattr(script, field)
-        require(len(path) <= PATH_LENGTH_MAX and "\n" not in path, f"script.{field}", path[:80], "a path in one line")
+        require(
+            len(path) <= PATH_LENGTH_MAX and "\n" not in path,
+            f"script.{field}",
+            path[:80],
+            f"Use a path of at most {PATH_LENGTH_MAX} characters without line breaks.",
+        )
     title, comment = script.title, script.comment
-    require(len(title) <= TITLE_LENGTH_MAX and "\n" not in title, "script.title", title[:80], "one line")
-    require(len(comment) <= COMMENT_LENGTH_MAX, "script.comment", comment[:80], f"{COMMENT_LENGTH_MAX:,} characters")
+    require(
+        len(title) <= TITLE_LENGTH_MAX and "\n" not in title,
+        "script.title",
+        title[:80],
+        f"Use a single line of at most {TITLE_LENGTH_MAX} characters.",
+    )
+    require(
+        len(comment) <= COMMENT_LENGTH_MAX,
+        "script.comment",
+        comment[:80],
+        f"Use at most {COMMENT_LENGTH_MAX:,} characters.",
+    )
     folder = script.directory
     good = not folder or (folder.startswith("/") and len(folder) <= PATH_LENGTH_MAX and "\n" not in folder)
-    require(good, "script.directory", folder[:80], "an absolute path")
-    require(0 <= script.umask <= 0o777, "script.umask", script.umask, "from 0 to 511 (0777)")
-    require(not script.text_at_home, "script.text_at_home", True, "what nodes alone say")
-    require(1 <= script.tasks <= TASKS_MAX, "script.tasks", script.tasks, f"from 1 to {TASKS_MAX}")
+    require(good, "script.directory", folder[:80], "Use an absolute path.")
+    require(0 <= script.umask <= 0o777, "script.umask", script.umask, "Use a number from 0 to 511 (octal 0777).")
+    require(
+        not script.text_at_home,
+        "script.text_at_home",
+        True,
+        "This field is internal and cannot be set in a submission.",
+    )
+    require(1 <= script.tasks <= TASKS_MAX, "script.tasks", script.tasks, f"Use a number from 1 to {TASKS_MAX}.")
 
 
 def as_sent(script: Script) -> Script:

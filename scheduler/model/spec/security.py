@@ -53,20 +53,32 @@ class Security(Part, frozen=True):
 
 def check(security: Security) -> None:
     profile = security.seccomp
-    require(not profile or _PROFILE.fullmatch(profile), "security.seccomp", profile, "name a profile of the operators")
+    require(
+        not profile or _PROFILE.fullmatch(profile),
+        "security.seccomp",
+        profile,
+        "Use the name of a seccomp profile that an operator has installed.",
+    )
     user = security.user
-    require(not user or USER_PATTERN.fullmatch(user), "security.user", user, "USER or USER:GROUP")
-    require(len(security.groups) <= GROUPS_MAX, "security.groups", len(security.groups), f"at most {GROUPS_MAX}")
+    require(not user or USER_PATTERN.fullmatch(user), "security.user", user, "Use USER or USER:GROUP.")
+    require(
+        len(security.groups) <= GROUPS_MAX,
+        "security.groups",
+        len(security.groups),
+        f"A job can add at most {GROUPS_MAX} groups.",
+    )
     for group in security.groups:
-        require(_ACCOUNT.fullmatch(group), "security.groups", group, "a group's name or number")
+        require(_ACCOUNT.fullmatch(group), "security.groups", group, "Use a group name or ID.")
     _check_capabilities("security.capabilities_add", security.capabilities_add, CAPABILITIES)
     _check_capabilities("security.capabilities_drop", security.capabilities_drop, CAPABILITIES | {ALL})
     both = sorted(set(security.capabilities_add) & set(security.capabilities_drop))
-    require(not both, "security.capabilities_drop", both, "a capability is added or dropped, not both")
+    require(not both, "security.capabilities_drop", both, "A capability cannot be both added and dropped.")
     masked = security.masked_paths
-    require(len(masked) <= MASKED_MAX, "security.masked_paths", len(masked), f"at most {MASKED_MAX}")
+    require(
+        len(masked) <= MASKED_MAX, "security.masked_paths", len(masked), f"A job can mask at most {MASKED_MAX} paths."
+    )
     for path in masked:
-        require(_MASKED.fullmatch(path), "security.masked_paths", path, "a path below /proc or /sys")
+        require(_MASKED.fullmatch(path), "security.masked_paths", path, "Use a path under /proc or /sys.")
 
 
 def needs(security: Security) -> Iterator[Need]:
@@ -82,6 +94,6 @@ def capabilities(security: Security) -> tuple[str, ...]:
 
 
 def _check_capabilities(field: str, names: tuple[str, ...], known: frozenset[str]) -> None:
-    require(len(names) <= CAPABILITIES_MAX, field, len(names), f"at most {CAPABILITIES_MAX}")
+    require(len(names) <= CAPABILITIES_MAX, field, len(names), f"List at most {CAPABILITIES_MAX} capabilities.")
     for name in names:
-        require(name in known, field, name, "a capability in small letters without CAP_, such as net_raw")
+        require(name in known, field, name, "Use a lowercase capability name without CAP_, such as net_raw.")

@@ -35,11 +35,16 @@ class HostUser(Part, frozen=True):
 
 
 def check(user: HostUser) -> None:
-    expected = "an ordinary account: nothing runs as the hosts' root; submit with `runuser -u NAME`"
+    expected = "Jobs cannot run as the host's root user. Submit as a regular user, for example with `runuser -u NAME`."
     require(0 < user.uid <= ID_MAX, "user", user.name, expected)
     ids = (user.gid, *user.groups)
-    require(all(0 <= each <= ID_MAX for each in ids), "user.groups", ids, "group ids")
-    require(len(user.groups) <= GROUPS_MAX, "user.groups", len(user.groups), f"{GROUPS_MAX} groups at most")
+    require(all(0 <= each <= ID_MAX for each in ids), "user.groups", ids, f"Group IDs must be between 0 and {ID_MAX}.")
+    require(
+        len(user.groups) <= GROUPS_MAX,
+        "user.groups",
+        len(user.groups),
+        f"The account can have at most {GROUPS_MAX} groups.",
+    )
 
 
 def needs(user: HostUser | None, script: Script | None, image: str, network: str) -> Iterator[Need]:

@@ -43,6 +43,6 @@ def restrict(path: Path, granted: Sequence[str]) -> None:
             write(path / "devices.allow", rule)
         actual = set(read(path / "devices.list").splitlines())
     except OSError as error:
-        raise CgroupError(f"devices.allow refused: {error.strerror}") from error
+        raise CgroupError(f"cannot write devices.allow: {error.strerror}") from error
     if actual != wanted:
         raise CgroupError(f"devices.list is {sorted(actual)} after writing {sorted(wanted)}")

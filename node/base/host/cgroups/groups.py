@@ -126,7 +126,7 @@ class Cgroups:
                     close_root(path, self._devices)
                 _make_group(path / PIVOT)
         except OSError as error:
-            raise CgroupError(f"cannot make the control group {self.root}: {error}") from error
+            raise CgroupError(f"cannot create cgroup {self.root}: {error}") from error
 
     def allow_devices(self, rules: Sequence[str]) -> None:
         """Add device rules that containers may be granted, after `ensure`. Raises CgroupError."""
@@ -150,7 +150,7 @@ class Cgroups:
             for hierarchy in {self._having(controller) for controller in controllers}:
                 self._create_payload(name, hierarchy)
         except OSError as error:
-            raise CgroupError(f"cannot make a control group: {error}") from error
+            raise CgroupError(f"cannot create a cgroup: {error}") from error
         if "devices" in controllers:
             restrict(Path(self._payload("devices", name)), devices)
         for change in changes:
@@ -226,7 +226,7 @@ class Cgroups:
                 file = group / change.file.names[0]
                 with suppress(FileNotFoundError):
                     if not change.holds(read(file)):
-                        return f"{file.name} is {read(file).strip()} after asking for {change.text}"
+                        return f"{file.name} is {read(file).strip()} instead of {change.text}"
         return None
 
     def _filters_devices(self) -> bool:
@@ -237,7 +237,7 @@ class Cgroups:
         return hierarchy is not None and hierarchy.unified
 
     def _create_payload(self, name: str, hierarchy: Hierarchy | None) -> None:
-        assert hierarchy is not None, "_writes refused what nobody has"
+        assert hierarchy is not None, "missing controllers have already been rejected"
         path = f"{hierarchy.mount}/{self.root}/{name}"
         _make_group(path)
         _open_for_children(Path(path), hierarchy)
@@ -249,7 +249,7 @@ class Cgroups:
 
     def _group(self, controller: str, name: str) -> str:
         hierarchy = self._having(controller)
-        assert hierarchy is not None, "_writes refused what nobody has"
+        assert hierarchy is not None, "missing controllers have already been rejected"
         return f"{hierarchy.mount}/{self.root}/{name}"
 
     def _writes(self, old: Limits, new: Limits) -> list[Write]:
@@ -270,7 +270,8 @@ class Cgroups:
                 if not lacking.optional:
                     file = lacking.file
                     raise CgroupError(
-                        f"the host has no {file.controller} controller with {file.names[0]}, asked for {lacking.text}"
+                        f"cannot set {file.names[0]} to {lacking.text}: the host has no {file.controller} controller "
+                        "with that file"
                     )
             chosen += here
         return chosen
@@ -295,7 +296,9 @@ class Cgroups:
         if file is None:
             if change.optional:
                 return
-            raise CgroupError(f"this kernel has no {change.file.names[0]}, asked for {change.text}")
+            raise CgroupError(
+                f"cannot set {change.file.names[0]} to {change.text}: this kernel does not have that file"
+            )
         try:
             if alone:
                 write(file, change.text)
@@ -306,7 +309,7 @@ class Cgroups:
             actual = read(file)
         except OSError as error:
             setting = f"{os.path.basename(file)}={change.text.strip()}"
-            raise CgroupError(f"{setting} refused: {error.strerror}{in_use(Path(group))}") from error
+            raise CgroupError(f"cannot set {setting}: {error.strerror}{in_use(Path(group))}") from error
         if not change.holds(actual):
             raise CgroupError(f"{os.path.basename(file)} is {actual.strip()} after writing {change.text.strip()}")
 
@@ -326,7 +329,7 @@ class Cgroups:
     def _grant(self, file: File, group: Path) -> None:
         """Give this group, and those above up to our first, the sum of what the ones below them have."""
         hierarchy = self.layout.having(file.controller)
-        assert hierarchy is not None, "_writes refused what nobody has"
+        assert hierarchy is not None, "missing controllers have already been rejected"
         with self._granting:
             while group != hierarchy.mount:
                 below = [each / file.names[0] for each in group.iterdir() if each.is_dir()]
@@ -402,7 +405,7 @@ class Cgroups:
         if hierarchy is not None and not hierarchy.unified:
             return hierarchy.mount / self.root / name / PAYLOAD, False
         if self.layout.unified is None:
-            raise CgroupError("this host has no freezer")
+            raise CgroupError("this host has no cgroup freezer")
         return self.layout.unified.mount / self.root / name / PAYLOAD, True
 
     # --- the end
@@ -426,7 +429,7 @@ class Cgroups:
         deadline = time.monotonic() + REMOVE_TIMEOUT_S
         while [top for top in self._tops if not _is_removed(f"{top}/{name}")]:
             if time.monotonic() > deadline:
-                raise CgroupError(f"processes of {name} do not die: {sorted(self.processes(name))}")
+                raise CgroupError(f"processes of {name} did not exit after SIGKILL: {sorted(self.processes(name))}")
             self.kill(name)
             time.sleep(0.002)
         for file in granted:

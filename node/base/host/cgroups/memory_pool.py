@@ -99,7 +99,7 @@ class MemoryRoom:
 
     def _payload(self, name: str) -> Path:
         payload = self._cgroups.directory("memory", name)
-        assert payload is not None, "there is a memory controller"
+        assert payload is not None, "the memory controller exists"
         return payload
 
     def _needed(self, group: Path, fields: Mapping[str, int]) -> int:

@@ -62,7 +62,7 @@ def make_room(group: Path, size_bytes: int) -> None:
         write(group / "memory.reclaim", str(excess))
     used = number(group / "memory.current")
     if used > size_bytes:
-        raise CgroupError(f"{MEMORY_V2}={size_bytes} refused: {used} bytes are in use")
+        raise CgroupError(f"cannot set {MEMORY_V2}={size_bytes}: {used} bytes are in use")
 
 
 def in_use(group: Path) -> str:

@@ -100,7 +100,7 @@ def read_kinds(folders: Sequence[Path] = FOLDERS) -> dict[str, Kind]:
         try:
             name, kind = _kind(_parsed(path), skipped)
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
-            log.warning("a description of devices can't be read", path=str(path), why=f"{error}")
+            log.warning("cannot read a CDI file", path=str(path), why=f"{error}")
             continue
         if skipped:
             log.warning("parts of a CDI spec are not applied", path=str(path), skipped="; ".join(sorted(skipped)))
@@ -116,9 +116,9 @@ def spec_files(folders: Sequence[Path]) -> list[Path]:
 
 def _parsed(path: Path) -> Any:
     if path.stat().st_size > FILE_BYTES_MAX:
-        raise ValueError(f"it has more than {FILE_BYTES_MAX >> 20} MiB")
+        raise ValueError(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
     if path.stat().st_uid != 0 and os.geteuid() == 0:
-        raise ValueError("it is not root's")
+        raise ValueError("the file is not owned by root")
     text = path.read_text()
     if path.suffix == ".json":
         return json.loads(text)
@@ -134,7 +134,7 @@ def _kind(document: Mapping[str, Any], skipped: set[str]) -> tuple[str, Kind]:
     """Return the name and devices of a spec. Edits that cannot be applied are described in `skipped`."""
     name = document["kind"]
     if re.fullmatch(KIND, name, re.ASCII) is None:
-        raise ValueError(f"its kind is {name!r}")
+        raise ValueError(f"invalid kind {name!r}")
     common = _edits(document.get("containerEdits") or {}, (), skipped)
     devices = {
         str(each["name"]): _edits(each.get("containerEdits") or {}, common.files, skipped)
@@ -194,11 +194,11 @@ def device_file(path: str, target: str = "", access: str = "rw") -> Device | Non
     try:
         status = os.stat(path)
     except OSError as error:
-        log.warning("a device file is not offered", path=path, why=error.strerror)
+        log.warning("ignoring a device file", path=path, why=error.strerror)
         return None
     letter = "b" if stat.S_ISBLK(status.st_mode) else "c" if stat.S_ISCHR(status.st_mode) else ""
     if not letter:
-        log.warning("a device file is not offered", path=path, why="it is no device")
+        log.warning("ignoring a device file", path=path, why="not a device")
         return None
     ordered = "".join(each for each in "rwm" if each in access)
     rule = f"{letter} {os.major(status.st_rdev)}:{os.minor(status.st_rdev)} {ordered}"

@@ -56,7 +56,7 @@ class CorePool:
         except FileNotFoundError:
             return {}
         except (OSError, ValueError, AttributeError, TypeError) as error:
-            raise HostError(f"{self._path}: the record of owned cores can't be read ({error})") from error
+            raise HostError(f"Cannot read the core assignments in {self._path}: {error}.") from error
 
     def holders(self) -> Mapping[str, tuple[int, ...]]:
         return self._owned
@@ -75,7 +75,7 @@ class CorePool:
             free = self._free(avoided)
             most = min(sum(map(len, free.values())), self._count_max - sum(map(len, self._owned.values())))
             if count > most:
-                raise HostError(f"{count} exclusive cores are asked for, and {most} can be had")
+                raise HostError(f"Cannot assign {count} exclusive cores: only {most} are available.")
             self._write({**self._owned, name: _pick(free, count)})
         cores = self._owned[name]
         near = tuple(node for node, all_ in sorted(self._by_node.items()) if set(cores) & set(all_))

@@ -94,7 +94,11 @@ def _instances(name: str, word: str, kinds: Mapping[str, Kind]) -> Iterable[Inst
     kind = kinds.get(kind_name)
     if kind is None or (equals and device not in kind.devices):
         known = ", ".join(sorted(kinds)) or "none"
-        log.warning("a resource is not offered", resource=name, why=f"this host describes no {source}; {known}")
+        log.warning(
+            "ignoring a configured resource",
+            resource=name,
+            why=f"no CDI file describes {source} (known kinds: {known})",
+        )
         return
     for each in [device] if equals else kind.single():
         yield Instance(f"{kind_name}={each}", type, kind.common + kind.devices[each])
@@ -128,7 +132,7 @@ class InstancePool:
         except FileNotFoundError:
             return {}
         except (OSError, ValueError) as error:
-            raise HostError(f"{self._path}: the record of devices can't be read ({error})") from error
+            raise HostError(f"Cannot read the device assignments in {self._path}: {error}.") from error
         return record
 
     def take(self, holder: str, wanted: Mapping[str, int]) -> dict[str, list[Instance]]:
@@ -157,7 +161,7 @@ class InstancePool:
     def _known(self, name: str, source: str) -> Instance:
         instance = next((each for each in self.instances.get(name, ()) if each.source == source), None)
         if instance is None:
-            raise HostError(f"{source} is no longer one of this node's ({name} in resources.extra)")
+            raise HostError(f"Device {source} is no longer configured on this node ({name} in resources.extra).")
         return instance
 
     def _choose(self, name: str, wanted: Mapping[str, int]) -> list[Instance]:
@@ -183,4 +187,4 @@ class InstancePool:
 
 def _require(enough: bool, name: str, count: int) -> None:
     if not enough:
-        raise NoneFree(f"{count} of {name} are asked for, and fewer are free")
+        raise NoneFree(f"Cannot assign {count} of resource {name}: not enough devices are free.")

@@ -57,7 +57,7 @@ def _opened(path: str) -> Iterator[int]:
     try:
         descriptor = os.open(path, os.O_PATH | os.O_CLOEXEC)
     except OSError as error:
-        raise MountError(f"cannot open {path} for its containers: {error.strerror}") from None
+        raise MountError(f"cannot open {path} to mount it in containers: {error.strerror}") from None
     try:
         yield descriptor
     finally:

@@ -174,13 +174,13 @@ def _user_namespace(ids: IdMapping) -> int:
     with subprocess.Popen(
         ["unshare", "--user", "--", "sh", "-c", "echo; read line"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as helper:
-        assert helper.stdout is not None, "asked for above"
+        assert helper.stdout is not None, "stdout is a pipe"
         helper.stdout.readline()
         try:
             write_maps(helper.pid, ids)
             return os.open(f"/proc/{helper.pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
-            raise MountError(f"cannot map ids from {ids.users[0].on_host}: {error.strerror}") from error
+            raise MountError(f"cannot map ids starting at {ids.users[0].on_host}: {error.strerror}") from error
 
 
 def write_maps(pid: int, ids: IdMapping) -> None:

@@ -149,7 +149,7 @@ def _copy(source: Path, target: Path) -> None:
         ["cp", "-aT", "--reflink=auto", "--", str(source), str(target)], capture_output=True, text=True, check=False
     )
     if done.returncode != 0:
-        raise HostError(f"an image can't be copied for its owner's containers: {' '.join(done.stderr.split())[:300]}")
+        raise HostError(f"Cannot copy an image for its owner's containers: {' '.join(done.stderr.split())[:300]}")
 
 
 def _shift(top: Path, first_id: int, width: int) -> None:

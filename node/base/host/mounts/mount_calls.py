@@ -90,7 +90,7 @@ def mount(kind: str, target: Path, options: str = "") -> None:
 def _checked(step: str, shown: str, number: int, *arguments: object) -> int:
     result = _syscall(number, *arguments)
     if result < 0:
-        raise MountError(f"cannot {step} {shown} for its containers: {os.strerror(ctypes.get_errno())}")
+        raise MountError(f"cannot {step} {shown} for use in containers: {os.strerror(ctypes.get_errno())}")
     return result
 
 

@@ -58,7 +58,7 @@ def make_file_points(layer: Path, images: Sequence[Path], shown: Iterable[tuple[
             point.touch(0o644, exist_ok=False)
             os.chown(point, owner, owner)
         elif not stat.S_ISREG(status.st_mode):
-            raise MountPointError(f"{target} can't be a file: in the image it is none")
+            raise MountPointError(f"Cannot mount a file at {target}: in the image, that path is not a regular file.")
 
 
 def _make_folder(layer: Path, images: Sequence[Path], target: str, owner: int, *, beside_images: bool = False) -> None:
@@ -69,7 +69,9 @@ def _make_folder(layer: Path, images: Sequence[Path], target: str, owner: int, *
     own = [_status(layer, path) for path in chain]
     for path, *statuses in zip(chain, below, own, strict=True):
         if any(status is not None and not stat.S_ISDIR(status.st_mode) for status in statuses):
-            raise MountPointError(f"{target} can't be a directory: in the image /{path} is a link or a file")
+            raise MountPointError(
+                f"Cannot mount a directory at {target}: in the image, /{path} is a symlink or a file."
+            )
     if beside_images or (own[-1] is None and below[-1] is None):
         _make(layer, chain, below, owner)
 

@@ -56,7 +56,9 @@ def make_points(root: VolumeRoot, owner: str, folder: str, points: Mapping[str, 
                 for depth, name in enumerate(names, 1):
                     parent = opened.enter_context(held(_point(parent, name, is_folder or depth < len(names))))
         except OSError as error:
-            raise MountPointError(f"{path[1:]} in the volume {folder}: {error.strerror}") from None
+            raise MountPointError(
+                f"Cannot create mount point {path[1:]} in volume {folder}: {error.strerror}."
+            ) from None
 
 
 def _point(parent: int, name: str, is_folder: bool) -> int:
@@ -68,7 +70,7 @@ def _point(parent: int, name: str, is_folder: bool) -> int:
     with held(os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)) as point:
         status, above = os.fstat(point), os.fstat(parent)
         if stat.S_IFMT(status.st_mode) != kind:
-            raise OSError(0, f"{name} is no {'folder' if is_folder else 'plain file'}, and a mount goes there")
+            raise OSError(0, f"{name} is not a {'directory' if is_folder else 'regular file'}")
         if made and status.st_uid == os.geteuid():  # something else may have been renamed to this place
             os.chmod(f"/proc/self/fd/{point}", MODE if is_folder else 0o644)
             os.chown(f"/proc/self/fd/{point}", above.st_uid, above.st_gid)

@@ -152,9 +152,9 @@ class StagedMounts:
 def scratch_obstacle() -> str | None:
     """What keeps this host from giving scratch space; None if nothing does."""
     if shutil.which("mkfs.ext4") is None:
-        return "mkfs.ext4 is not installed; install the package e2fsprogs"
+        return "mkfs.ext4 is not installed (install the e2fsprogs package)"
     if not Path("/dev/loop-control").exists():
-        return "the kernel has no loop devices; modprobe loop"
+        return "the kernel has no loop devices (run `modprobe loop`)"
     return None
 
 
@@ -162,10 +162,12 @@ def _stretch(file: BinaryIO, size_bytes: int) -> None:
     try:
         file.truncate(size_bytes)
     except OSError as error:
-        raise MountError(f"a file system of its own of {size_bytes} bytes: {error.strerror}") from error
+        raise MountError(f"cannot create a file system of {size_bytes} bytes: {error.strerror}") from error
 
 
 def _run(*command: str) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        raise MountError(f"a file system of its own: {command[0]}: {' '.join(done.stderr.split()) or done.returncode}")
+        raise MountError(
+            f"cannot create a file system: {command[0]} failed: {' '.join(done.stderr.split()) or done.returncode}"
+        )

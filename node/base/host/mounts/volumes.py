@@ -32,8 +32,8 @@ HOMES = "homes"
 SHARED_HOMES = f"{HOMES}:shared"
 """Said beside the names of a node's volumes where HOMES is not parted by owner; no volume is called so."""
 EXPECTED = (
-    "expected PATH[:OPTION,...] with the options rw, create, by-owner, owner-at=PART, owners=NAME+NAME, "
-    "ids=FIRST[-LAST]"
+    "Use PATH[:OPTION,...] with an absolute path. The options are rw, create, by-owner, owner-at=PART, "
+    "owners=NAME+NAME and ids=FIRST[-LAST]."
 )
 
 
@@ -74,7 +74,8 @@ class VolumeRoot(msgspec.Struct, frozen=True):
         parts = folder.split("/")
         if self.owner_at and parts[self.owner_at - 1 : self.owner_at] != [owner]:
             raise VolumeError(
-                f"volume {self.name}, folder {folder or '.'}: part {self.owner_at} of the path has to be {owner}"
+                f"Cannot use directory {folder or '.'} of volume {self.name}: component {self.owner_at} of the path "
+                f"must be {owner}."
             )
         return "/".join(parts[: self.owner_at]), "/".join(parts[self.owner_at :])
 
@@ -85,11 +86,11 @@ class VolumeRoot(msgspec.Struct, frozen=True):
         except OSError as error:
             return f"{self.path}: {error.strerror}"
         if not stat.S_ISDIR(status.st_mode):
-            return f"{self.path} is no directory"
+            return f"{self.path} is not a directory"
         if self.writable and self.first_id == 0 and not (_closed(self.path) or _nosuid(self.path)):
             return (
-                f"containers could leave set-user-id files of root where local users reach them: "
-                f"chmod 0700 {self.path}, or mount it nosuid, or give it ids of its own (ids=FIRST-LAST)"
+                f"containers could create setuid-root files that local users can run (run `chmod 0700 {self.path}`, "
+                "mount it nosuid, or give it separate ids with ids=FIRST-LAST)"
             )
         return None
 
@@ -102,7 +103,7 @@ def read_roots(table: Mapping[str, str]) -> dict[str, VolumeRoot]:
 def _read_root(name: str, text: str) -> VolumeRoot:
     field = f"files.volumes.{name}"
     if not NAME.fullmatch(name):
-        raise InvalidConfig(field, name, "expected a name of 1 to 32 small letters, digits, _ and -")
+        raise InvalidConfig(field, name, "Use a name of 1 to 32 lowercase letters, digits, underscores or hyphens.")
     path, _, rest = text.partition(":")
     words = dict.fromkeys(("rw", "create", "by-owner"), False)
     options: dict[str, str] = {}
@@ -115,7 +116,7 @@ def _read_root(name: str, text: str) -> VolumeRoot:
         raise InvalidConfig(field, text, EXPECTED)
     owner_at = options.get("owner-at", "0")
     if not owner_at.isdecimal() or int(owner_at) > PARTS_MAX or (int(owner_at) and "by-owner" in options):
-        raise InvalidConfig(field, text, f"expected owner-at=PART, from 1 to {PARTS_MAX}, or by-owner")
+        raise InvalidConfig(field, text, f"Use either by-owner or owner-at=PART, where PART is from 1 to {PARTS_MAX}.")
     first_id, last_id = _read_ids(field, options.get("ids", f"0-{IDS_MAX - 1}"))
     owners = frozenset(_owners(options)) if "owners" in options else None
     allowed = ("rw" in options, "create" in options, "by-owner" in options)
@@ -131,7 +132,7 @@ def _read_ids(field: str, text: str) -> tuple[int, int]:
     first = int(match[1]) if match else -1
     last = int(match[2]) if match and match[2] else first
     if not (match and first <= last <= ID_MAX and last - first < IDS_MAX):
-        raise InvalidConfig(field, text, f"expected ids=FIRST[-LAST], {IDS_MAX} ids at most")
+        raise InvalidConfig(field, text, f"Use ids=FIRST[-LAST] with at most {IDS_MAX} ids.")
     return first, last
 
 
@@ -162,7 +163,7 @@ def open_folder(root: VolumeRoot, owner: str, folder: str, made_for: tuple[int, 
             with held(open_beneath(top, own_folder, follow=False)) as own:
                 return _open_below(root, own, rest, made_for)
     except OSError as error:
-        raise VolumeError(f"volume {root.name}, folder {folder or '.'}: {_reason(error)}") from None
+        raise VolumeError(f"Cannot open directory {folder or '.'} of volume {root.name}: {_reason(error)}.") from None
 
 
 def open_file(root: VolumeRoot, owner: str, path: str) -> int:
@@ -172,10 +173,10 @@ def open_file(root: VolumeRoot, owner: str, path: str) -> int:
         try:
             file = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
         except OSError as error:
-            raise VolumeError(f"volume {root.name}, file {path}: {error.strerror}") from None
+            raise VolumeError(f"Cannot open file {path} of volume {root.name}: {error.strerror}.") from None
     if not stat.S_ISREG(os.fstat(file).st_mode):
         os.close(file)
-        raise VolumeError(f"volume {root.name}, file {path}: it is no plain file")
+        raise VolumeError(f"Cannot open file {path} of volume {root.name}: it is not a regular file.")
     return file
 
 
@@ -204,9 +205,9 @@ def _make(root: VolumeRoot, top: int, path: str, made_for: tuple[int, int]) -> N
 
 def _reason(error: OSError) -> str:
     words = {
-        errno.EXDEV: "a link leads out of the volume",
-        errno.ELOOP: "there is a link where none may be",
-        errno.ENOENT: "there is no such folder",
-        errno.ENOTDIR: "it is no folder",
+        errno.EXDEV: "a symlink points outside the volume",
+        errno.ELOOP: "the path contains a symlink where none is allowed",
+        errno.ENOENT: "it does not exist",
+        errno.ENOTDIR: "it is not a directory",
     }
     return words.get(error.errno or 0, error.strerror or str(error))

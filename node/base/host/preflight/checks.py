@@ -74,14 +74,16 @@ def _programs(host: HostView) -> Iterator[Finding]:
     version = ".".join(map(str, sys.version_info[:3]))
     yield Finding("Python", Severity.OK, version)
     state, meaning = (
-        ("yes", "") if host.is_root else ("no", "without root tasks are plain processes: nothing confines them")
+        ("yes", "") if host.is_root else ("no", "without root, tasks run as plain processes with no isolation")
     )
     yield finding("root", state, host.is_root, Severity.ERROR, meaning, "start the agent as root")
     for program, fix in PROGRAMS.items():
         there = host.has(program)
-        yield finding(program, _there(there), there, Severity.ERROR, "containers can't be started without it", fix)
+        yield finding(
+            program, _there(there), there, Severity.ERROR, "containers cannot start without this program", fix
+        )
     compiler, fix = host.can_compile(), "apt-get install gcc libc6-dev"
-    meaning = "containers can't be started without it, nor without the programs that a package has"
+    meaning = "containers need either a compiler or the prebuilt helper programs of a Fofoca package"
     yield finding("C compiler", _there(compiler), compiler, Severity.ERROR, meaning, fix)
     if host.has("lxc-execute"):
         yield _lxc(host)
@@ -91,11 +93,11 @@ def _lxc(host: HostView) -> Finding:
     version = host.lxc_version()
     obstacle = lxc_release.obstacle(version, v1=_layout(host)[0].startswith("v1"))
     problem, _, fix = (obstacle or "").partition("; ")
-    return finding("LXC", version or "not known", obstacle is None, Severity.ERROR, problem, fix)
+    return finding("LXC", version or "unknown", obstacle is None, Severity.ERROR, problem, fix)
 
 
 def _kernel(host: HostView) -> Iterator[Finding]:
-    meaning = "secrets and volumes are shown to containers by mount_setattr(2), which came with Linux 5.12"
+    meaning = "mounting secrets and volumes in containers requires mount_setattr(2), which was added in Linux 5.12"
     yield finding(
         "Linux", host.release, host.kernel >= KERNEL_OLDEST, Severity.ERROR, meaning, "install a newer kernel"
     )
@@ -104,10 +106,10 @@ def _kernel(host: HostView) -> Iterator[Finding]:
         ("seccomp filters", "/proc/sys/kernel/seccomp/actions_avail", "use a kernel with CONFIG_SECCOMP_FILTER"),
     ):
         there = host.exists(path)
-        yield finding(name, _there(there), there, Severity.ERROR, "containers could not be confined", fix)
+        yield finding(name, _there(there), there, Severity.ERROR, "containers cannot be isolated", fix)
     known = "\toverlay" in f"\t{host.text('/proc/filesystems') or ''}".replace("nodev", "")
     overlay = known or host.has_module("overlay")
-    meaning = "containers share images through it"
+    meaning = "containers need it to share images"
     fix = "use a kernel with CONFIG_OVERLAY_FS"
     yield finding("overlay file system", _there(overlay), overlay, Severity.ERROR, meaning, fix)
     if overlay:
@@ -128,7 +130,7 @@ def _layers(host: HostView) -> Finding:
     """Whether images can be shown to containers where the agent keeps them."""
     name, where = "image layers", host.data_directory
     if obstacle := host.layers_obstacle(idmapped=False):
-        meaning = f"no container can start with its files in {where}"
+        meaning = f"containers cannot start with their files in {where}"
         return Finding(
             name,
             Severity.ERROR,
@@ -137,27 +139,27 @@ def _layers(host: HostView) -> Finding:
             "mount ext4, xfs or btrfs there, or set node.data_dir (and host.socket) in agent.toml",
         )
     obstacle = host.layers_obstacle(idmapped=True)
-    meaning = "each owner's containers get a copy of their images: more disk, and first starts that take seconds"
-    fix = f"install Linux 5.19 or newer, and have {where} on ext4, xfs or btrfs"
+    meaning = "images are copied for each owner, which uses more disk space and delays first starts by seconds"
+    fix = f"install Linux 5.19 or newer, and put {where} on ext4, xfs or btrfs"
     return finding(name, obstacle or "shared by all owners", obstacle is None, Severity.WARNING, meaning, fix)
 
 
 def _control_groups(host: HostView) -> Iterator[Finding]:
     layout, controllers = _layout(host)
     fix = "mount -t cgroup2 none /sys/fs/cgroup"
-    yield finding("cgroup layout", layout, layout != "none", Severity.ERROR, "limits could not be enforced", fix)
+    yield finding("cgroup layout", layout, layout != "none", Severity.ERROR, "limits cannot be enforced", fix)
     for name in (*CONTROLLERS, *MORE_CONTROLLERS):
         there = name in controllers
         severity = Severity.ERROR if name in CONTROLLERS else Severity.NOTE
-        meaning = "limits of this kind can't be enforced" + (
-            "" if name in CONTROLLERS else "; jobs that ask are refused"
+        meaning = "limits of this kind cannot be enforced" + (
+            "" if name in CONTROLLERS else ", so jobs that request them are rejected"
         )
         yield finding(f"cgroup {name}", _there(there), there, severity, meaning, _how_to_have(host, name, layout))
 
 
 def _how_to_have(host: HostView, name: str, layout: str) -> str:
     if layout == "v2":
-        return f"take cgroup_disable={name} off the kernel's command line, or use a kernel that has it"
+        return f"remove cgroup_disable={name} from the kernel command line, or use a kernel that has this controller"
     apart = ":cpu:" in (host.text("/proc/self/cgroup") or "")
     if name == "cpu" and apart and host.exists("/sys/fs/cgroup/cpu,cpuacct"):
         # A container's systemd could not mount the two together, and has left links that LXC does not follow.
@@ -176,7 +178,7 @@ def _layout(host: HostView) -> tuple[str, set[str]]:
     names = {"memory", "cpu", "pids", "cpuset", "hugetlb", "blkio"}
     controllers = {name for name in names if host.exists(f"/sys/fs/cgroup/{name}/tasks")}
     controllers |= {"io"} if "blkio" in controllers else set()
-    beside = " beside v2" if host.exists("/sys/fs/cgroup/unified") else ""
+    beside = " and v2" if host.exists("/sys/fs/cgroup/unified") else ""
     left_over = (host.text("/sys/fs/cgroup/unified/cgroup.controllers") or "").split()
     return (f"v1{beside}" if controllers else "none"), controllers | set(left_over)
 
@@ -185,18 +187,22 @@ def _confinement(host: HostView) -> Iterator[Finding]:
     apparmor = host.text("/sys/module/apparmor/parameters/enabled") == "Y"
     selinux = host.text("/sys/fs/selinux/enforce")
     state = "AppArmor" if apparmor else "SELinux" if selinux is not None else "none"
-    meaning = "containers are confined by namespaces, seccomp and capabilities alone; one line of defence less"
+    meaning = "containers are isolated only by namespaces, seccomp and capabilities, which is one layer of defence less"
     fix = "use a kernel with AppArmor or SELinux"
     if host.exists("/sys/module/apparmor"):
-        fix = "add apparmor=1 security=apparmor to the kernel's command line, and apt-get install apparmor"
+        fix = "add apparmor=1 security=apparmor to the kernel command line, and run apt-get install apparmor"
     yield finding("mandatory access control", state, state != "none", Severity.NOTE, meaning, fix)
     if apparmor:
         there = host.has("apparmor_parser")
-        meaning = "the agent can't load its profile, so containers run unconfined by AppArmor"
+        meaning = "the agent cannot load its profile, so AppArmor does not confine containers"
         yield finding("apparmor_parser", _there(there), there, Severity.WARNING, meaning, "apt-get install apparmor")
     if selinux == "0":
         yield Finding(
-            "SELinux mode", Severity.NOTE, "permissive", "it only writes down what it would deny", "setenforce 1"
+            "SELinux mode",
+            Severity.NOTE,
+            "permissive",
+            "SELinux logs violations but does not prevent them",
+            "setenforce 1",
         )
 
 
@@ -209,9 +215,12 @@ def _sub_ids(host: HostView) -> Finding:
         if len(words := line.split(":")) == 3 and words[0] not in ("root", "0") and _overlaps(host, words[1], words[2])
     ]
     names = ", ".join(sorted(set(overlapping)))
-    meaning = f"{names} may take on containers' ids, and so touch their files and processes"
-    fix = "before the first job set runtime.first_user_id above those ranges, such as 1900000000; or edit both files"
-    state = f"of {names} lie in containers' ids" if names else "apart from containers'"
+    meaning = f"{names} can use the ids of containers, and so access their files and processes"
+    fix = (
+        "before the first job, set runtime.first_user_id above those ranges (such as 1900000000), or edit /etc/subuid "
+        "and /etc/subgid"
+    )
+    state = f"ids of {names} overlap container ids" if names else "no overlap with container ids"
     return finding("sub-ids of local users", state, not names, Severity.WARNING, meaning, fix)
 
 
@@ -226,71 +235,67 @@ def _conveniences(host: HostView) -> Iterator[Finding]:
         (
             "nft",
             host.has("nft"),
-            "ports can't be published, nor owners kept apart on the bridge",
+            "ports cannot be published, and owners cannot be isolated from each other on the bridge",
             "apt-get install nftables",
         ),
         (
             "mkfs.ext4",
             host.has("mkfs.ext4"),
-            "jobs that ask for scratch space are refused",
+            "jobs that request scratch space are rejected",
             "apt-get install e2fsprogs",
         ),
     ):
         yield finding(name, _there(there), there, Severity.WARNING, meaning, fix)
     loops = host.exists("/dev/loop-control")
-    meaning = "jobs that ask for scratch space are refused"
+    meaning = "jobs that request scratch space are rejected"
     yield finding("loop devices", _there(loops), loops, Severity.WARNING, meaning, "modprobe loop")
     lxcfs = host.is_mount("/var/lib/lxcfs")
-    meaning = (
-        "free and top show the host's memory inside containers; the JVM, Go and Node know their own limits all the same"
-    )
+    meaning = "free and top show the host's memory inside containers (the JVM, Go and Node still detect their limits)"
     fix = "systemctl enable --now lxcfs" if host.has("lxcfs") else "apt-get install lxcfs"
     yield finding("lxcfs", "running" if lxcfs else "not running", lxcfs, Severity.NOTE, meaning, fix)
 
 
 def _disk(host: HostView) -> Iterator[Finding]:
     free = host.free_bytes(host.data_directory)
-    meaning = "images, containers' files and logs need room; a full disk refuses jobs"
+    meaning = "images, container files and logs need disk space, and a node with a full disk rejects jobs"
     state = f"{free / (1 << 30):.1f}G free for {host.data_directory}"
-    fix = "free some, or set node.data_dir to a larger disk (and host.socket)"
+    fix = "free some space, or set node.data_dir (and host.socket) to a larger disk"
     yield finding("disk space", state, free >= DISK_FREE_BYTES_MIN, Severity.WARNING, meaning, fix)
     files = host.free_files(host.data_directory)
     meaning = (
-        "each image has thousands of files, each container some twenty; without inodes a disk is full with room left"
+        "each image needs thousands of inodes and each container about twenty, so inodes can run out before space does"
     )
-    state = "not counted" if files is None else f"{files} more fit below {host.data_directory}"
+    state = "not counted" if files is None else f"{files} free for {host.data_directory}"
     enough = files is None or files >= FREE_FILES_MIN
-    yield finding("files on disk", state, enough, Severity.WARNING, meaning, fix)
+    yield finding("inodes", state, enough, Severity.WARNING, meaning, fix)
     closed = host.closed_parent(host.data_directory)
-    meaning = "containers' users, nobody on this host, must pass it to reach their files"
-    state = f"{closed} is closed" if closed else "open to pass"
-    fix = f"chmod o+x {closed}, or set node.data_dir to another directory (and host.socket)"
-    yield finding("way to the data directory", state, closed is None, Severity.ERROR, meaning, fix)
+    meaning = "container users are unprivileged on this host and must traverse this directory to reach their files"
+    state = f"{closed} is not traversable" if closed else "traversable"
+    fix = f"chmod o+x {closed}, or set node.data_dir (and host.socket) to another directory"
+    yield finding("data directory access", state, closed is None, Severity.ERROR, meaning, fix)
     discards = "discard" in host.mount_options(host.data_directory)
-    meaning = (
-        "the disk is told of every file that goes while somebody waits: ends of short tasks take several times as long"
-    )
-    fix = "mount it without the option discard, and systemctl enable --now fstrim.timer"
-    state = "with each file that goes" if discards else "not with each file"
+    meaning = "every file deletion waits for a discard, so cleaning up short tasks takes several times as long"
+    fix = "mount the file system without the discard option, and run systemctl enable --now fstrim.timer"
+    state = "on every deletion" if discards else "not on every deletion"
     yield finding("discards", state, not discards, Severity.NOTE, meaning, fix)
 
 
 def _memory(host: HostView) -> Iterator[Finding]:
     swap = len((host.text("/proc/swaps") or "").splitlines()) > 1
     accounted = host.exists("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes") or _layout(host)[0] == "v2"
-    meaning = "containers could swap without bound, since the kernel does not count their swap"
-    fix = "add swapaccount=1 to the kernel's command line, or swapoff -a"
+    meaning = "containers can use unlimited swap, because the kernel does not account for it"
+    fix = "add swapaccount=1 to the kernel command line, or run swapoff -a"
     yield finding("swap", "yes" if swap else "none", not swap or accounted, Severity.WARNING, meaning, fix)
     pressure = host.exists("/proc/pressure/memory")
-    meaning = "how much tasks wait for CPU, memory and disk is not known"
+    meaning = "the time that tasks wait for CPU, memory and disk cannot be measured"
     yield finding(
-        "pressure (PSI)", _there(pressure), pressure, Severity.NOTE, meaning, "add psi=1 to the kernel's command line"
+        "pressure (PSI)", _there(pressure), pressure, Severity.NOTE, meaning, "add psi=1 to the kernel command line"
     )
 
 
 def _crash_dumps(host: HostView) -> Finding:
     loaded = host.text("/sys/kernel/kexec_crash_loaded") == "1"
-    meaning = "after a crash of the kernel nobody can tell why; many containers find bugs that few do not"
+    meaning = "a kernel crash cannot be diagnosed, and running many containers can expose rare kernel bugs"
     fix = (
         "apt-get install kdump-tools makedumpfile linux-image-$(uname -r)-dbg; "
         "add crashkernel=256M to the kernel's command line; reboot; kdump-config show"
@@ -299,4 +304,4 @@ def _crash_dumps(host: HostView) -> Finding:
 
 
 def _there(there: bool) -> str:
-    return "there" if there else "missing"
+    return "present" if there else "missing"

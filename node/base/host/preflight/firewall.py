@@ -33,8 +33,8 @@ _FILTER = re.compile(r"^\*filter\n(.*?)^COMMIT$", re.MULTILINE | re.DOTALL)
 _OF_DOCKER = "DOCKER-USER"
 """There the agent adds its own rules (node/containers/network/docker.py)."""
 _HOOKS = {
-    "input": "containers can't ask this host for names",
-    "forward": "containers reach nobody beyond their bridge, and nobody their published ports",
+    "input": "containers cannot send DNS queries to this host",
+    "forward": "containers cannot connect beyond their bridge, and their published ports are unreachable",
 }
 _FORWARDED = "a service's published ports time out on this node unless one of its instances runs here"
 _ACCEPTS_FORWARDED = re.compile(
@@ -42,7 +42,7 @@ _ACCEPTS_FORWARDED = re.compile(
     rf"|^\s*ct status dnat(?: {_COUNTED})? accept|^-A \S+ -m conntrack --ctstate DNAT -j ACC",
     re.MULTILINE,
 )
-_NODES = "other nodes, and users elsewhere, don't reach this one's agent"
+_NODES = "other nodes and remote users cannot reach this node's agent"
 
 
 class _Closed(NamedTuple):
@@ -70,7 +70,7 @@ def _containers(host: HostView, hook: str, closed: list[_Closed]) -> Finding:
     fixes = [_fix(host, hook, chains), *dict.fromkeys(_accept_forwarded(host, each) for each in forwarding)]
     fix = " && ".join(filter(None, fixes))
     if chains:
-        state = f"{', '.join(chains)}: closed, and no rule for {bridge}"
+        state = f"{', '.join(chains)}: drops by default, with no rule for {bridge}"
         return Finding(name, Severity.WARNING, state, _HOOKS[hook], fix)
     if forwarding:
         state = f"{', '.join(forwarding)}: closed, and no rule for published ports that are forwarded to other nodes"
@@ -97,7 +97,7 @@ def _nodes(host: HostView, chains: list[str]) -> Finding:
     name, network = "firewall, nodes", host.nodes_network
     if not chains:
         return Finding(name, Severity.OK, f"open to {network}")
-    state = f"{', '.join(chains)}: closed, and no rule for {network}"
+    state = f"{', '.join(chains)}: drops by default, with no rule for {network}"
     return Finding(name, Severity.WARNING, state, _NODES, _fix(host, "nodes", chains))
 
 

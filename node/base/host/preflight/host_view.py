@@ -96,7 +96,7 @@ class HostView:
         version."""
         if self.root != Path("/") or not self.is_root:
             too_old = idmapped and self.kernel < IDMAPPED_LAYERS
-            return f"Linux {self.release} has no idmapped layers" if too_old else None
+            return f"Linux {self.release} does not support idmapped layers" if too_old else None
         try:
             return layers_obstacle(self.nearest(self.data_directory), idmapped=idmapped)
         except (OSError, HostError) as error:

@@ -29,10 +29,10 @@ def obstacle(version: str, *, v1: bool) -> str | None:
     match = re.match(r"(\d+)\.(\d+)", version)
     numbers = tuple(map(int, match.groups())) if match else OLDEST
     if numbers < OLDEST:
-        return f"LXC {version} can't be told the control groups of containers; install LXC 5.0 or newer"
+        return f"LXC {version} does not support choosing a container's cgroups; install LXC 5.0 or newer"
     if numbers >= WITHOUT_V1 and v1:
         return (
-            f"LXC {version} knows no cgroup v1, which this host has; boot with systemd.unified_cgroup_hierarchy=1 on "
-            "the kernel's command line, or install LXC 5 or 6"
+            f"LXC {version} does not support cgroup v1, which this host uses; boot with "
+            "systemd.unified_cgroup_hierarchy=1 on the kernel command line, or install LXC 5 or 6"
         )
     return None

@@ -34,54 +34,67 @@ def equal(wanted: str) -> Callable[[str], bool]:
 
 
 _ERROR, _WARNING, _NOTE = Severity.ERROR, Severity.WARNING, Severity.NOTE
-_LEAKS = "local users and, where masks fail, containers read what helps attacks on the kernel"
+_LEAKS = "local users, and containers if masking fails, can read information that helps to attack the kernel"
 SETTINGS = (
-    Setting("user.max_user_namespaces", at_least(1_024), "65536", _ERROR, "every container needs one"),
-    Setting("vm.panic_on_oom", equal("0"), "0", _ERROR, "one task out of memory could bring the whole host down"),
+    Setting("user.max_user_namespaces", at_least(1_024), "65536", _ERROR, "every container needs a user namespace"),
+    Setting("vm.panic_on_oom", equal("0"), "0", _ERROR, "one task that runs out of memory can crash the whole host"),
     Setting(
         "kernel.keys.maxkeys", at_least(2_000), "2000", _NOTE,
-        "each container takes one of its owner's; programs that keep keys, such as NFS's, fail with EDQUOT beyond",
+        "each container uses one of its owner's keys, and programs that store keys (such as NFS) fail with EDQUOT at "
+        "the limit",
     ),
-    Setting("kernel.keys.maxbytes", at_least(2_000_000), "2000000", _NOTE, "as kernel.keys.maxkeys"),
+    Setting("kernel.keys.maxbytes", at_least(2_000_000), "2000000", _NOTE,
+        "programs that store keys fail with EDQUOT at the limit, as with kernel.keys.maxkeys"),
     Setting(
         "fs.inotify.max_user_instances", at_least(1_024), "1024", _WARNING,
-        "counted for each owner over all their containers; systemd, tail -f and web servers in them fail with EMFILE",
+        "all containers of an owner share this limit, and systemd, tail -f and web servers fail with EMFILE at the "
+        "limit",
     ),
-    Setting("fs.inotify.max_user_watches", at_least(131_072), "1048576", _NOTE, "as the above, for watched files"),
-    Setting("kernel.pid_max", at_least(131_072), "4194304", _WARNING, "the host runs out of ids before limits bite"),
-    Setting("fs.file-max", at_least(1_000_000), "9223372036854775807", _NOTE, "open files of all containers together"),
-    Setting("vm.max_map_count", at_least(65_530), "262144", _NOTE, "databases refuse to start with too few"),
+    Setting("fs.inotify.max_user_watches", at_least(131_072), "1048576", _NOTE,
+        "all containers of an owner share this limit on watched files"),
+    Setting("kernel.pid_max", at_least(131_072), "4194304", _WARNING,
+        "the host can run out of pids before containers reach their limits"),
+    Setting("fs.file-max", at_least(1_000_000), "9223372036854775807", _NOTE,
+        "all containers share this limit on open files"),
+    Setting("vm.max_map_count", at_least(65_530), "262144", _NOTE,
+        "some databases do not start if this limit is too low"),
     Setting(
         "net.ipv4.neigh.default.gc_thresh3", at_least(4_096), "8192", _WARNING,
-        "beyond so many containers in all the host forgets neighbours, and connections stall",
+        "with more containers than this in total, the neighbour table overflows and connections stall",
     ),
     Setting("kernel.dmesg_restrict", equal("1"), "1", _WARNING, _LEAKS),
     Setting("kernel.kptr_restrict", at_least(1), "1", _WARNING, _LEAKS),
     Setting("kernel.perf_event_paranoid", at_least(2), "2", _WARNING, _LEAKS),
-    Setting("kernel.unprivileged_bpf_disabled", at_least(1), "1", _WARNING, "local users load code into the kernel"),
-    Setting("kernel.yama.ptrace_scope", at_least(1), "1", _NOTE, "processes of one user may trace each other"),
-    Setting("fs.protected_symlinks", equal("1"), "1", _WARNING, "links in shared folders mislead programs"),
-    Setting("fs.protected_hardlinks", equal("1"), "1", _WARNING, "links in shared folders mislead programs"),
-    Setting("fs.suid_dumpable", equal("0"), "0", _NOTE, "crashed programs with privileges leave their memory in files"),
+    Setting("kernel.unprivileged_bpf_disabled", at_least(1), "1", _WARNING,
+        "local users can load BPF programs into the kernel"),
+    Setting("kernel.yama.ptrace_scope", at_least(1), "1", _NOTE, "processes of the same user can trace each other"),
+    Setting("fs.protected_symlinks", equal("1"), "1", _WARNING,
+        "symlinks in shared directories can trick programs into accessing other files"),
+    Setting("fs.protected_hardlinks", equal("1"), "1", _WARNING,
+        "hard links in shared directories can trick programs into accessing other files"),
+    Setting("fs.suid_dumpable", equal("0"), "0", _NOTE, "privileged programs that crash dump their memory to files"),
     Setting(
         "kernel.core_pattern", lambda value: not value.startswith("|"), "core", _NOTE,
-        "whenever a program in a container crashes, the host runs this as root",
+        "the host runs this program as root whenever a program in a container crashes",
     ),
     Setting(
         "kernel.sysrq", at_least(1), "438", _NOTE,
-        "of a host that hangs nobody can ask what hangs (SysRq-w), nor have it dump its memory (SysRq-c)",
+        "on a hung host, you cannot list blocked tasks (SysRq-w) or trigger a crash dump (SysRq-c)",
     ),
     Setting(
         "kernel.hung_task_timeout_secs", at_least(1), "120", _NOTE,
-        "the kernel's log is silent about processes stuck in it, such as containers that can't be removed",
+        "the kernel does not log hung processes, such as those of containers that cannot be removed",
     ),
-    Setting("kernel.panic_on_oops", equal("1"), "1", _NOTE, "after a bug in the kernel a half-broken host goes on"),
-    Setting("kernel.panic", lambda value: value != "0", "10", _NOTE, "after a crash the host stays down for good"),
+    Setting("kernel.panic_on_oops", equal("1"), "1", _NOTE,
+        "after a kernel oops, the host keeps running in a broken state"),
+    Setting("kernel.panic", lambda value: value != "0", "10", _NOTE, "the host does not reboot after a kernel panic"),
     Setting(
         "kernel.apparmor_restrict_unprivileged_userns", equal("1"), "1", _NOTE,
-        "local users make user namespaces, often the first step of an attack; the agent, as root, needs none of that",
+        "local users can create user namespaces, often the first step of an attack (the agent runs as root and does "
+        "not need this)",
     ),
-    Setting("kernel.unprivileged_userns_clone", equal("0"), "0", _NOTE, "as the above, on older Debian kernels"),
+    Setting("kernel.unprivileged_userns_clone", equal("0"), "0", _NOTE,
+        "local users can create user namespaces, often the first step of an attack (older Debian kernels)"),
 )  # fmt: skip
 
 

@@ -53,7 +53,7 @@ class DiskWatch:
             try:
                 pause_s = await self._look(post)
             except (OSError, ValueError) as error:
-                log.warning("the disk can't be measured", why=str(error))
+                log.warning("cannot measure disk usage", why=str(error))
                 pause_s = IDLE_S
             if pause_s >= IDLE_S:
                 await rest(pause_s)

@@ -67,7 +67,7 @@ class MemoryWatch:
         try:
             self._squeezer.bound(self._total_bytes)
         except OSError as error:
-            log.warning("tasks together are not held to what is theirs", why=error.strerror)
+            log.warning("cannot limit the total memory of tasks", why=error.strerror)
         async with trio.open_nursery() as self._nursery:
             for id_ in self._caps:  # from before
                 self._begin(id_)
@@ -77,7 +77,7 @@ class MemoryWatch:
                     if ids and (event := await self._look(ids)) is not None:
                         post(event)
                 except (OSError, ValueError) as error:
-                    log.warning("memory can't be measured", why=str(error))
+                    log.warning("cannot measure memory usage", why=str(error))
                 if ids:
                     await trio.sleep(max(LOOK_S, REST * (time.thread_time() - self._began_s)))
                 else:
@@ -88,7 +88,7 @@ class MemoryWatch:
         if isinstance(action, WeighContainer):
             self._carry_out(action)
         elif isinstance(action, SwapOut):
-            assert self._nursery is not None, "it follows a look"
+            assert self._nursery is not None, "SwapOut only follows a poll"
             self._swapping += 1
             self._nursery.start_soon(self._swap_out, action)
         else:
@@ -111,7 +111,7 @@ class MemoryWatch:
             try:
                 await trio.to_thread.run_sync(self._squeezer.swap_out, str(id_), abandon_on_cancel=True)
             except OSError as error:
-                log.debug("a container could not be swapped out", container=str(id_), why=str(error))
+                log.debug("cannot swap out a container", container=str(id_), why=str(error))
         self._swapping -= 1
 
     def _carry_out(self, action: CapMemory | WeighContainer) -> None:
@@ -124,7 +124,7 @@ class MemoryWatch:
             else:
                 self._squeezer.weigh(spec, action.permille)
         except (OSError, CgroupError) as error:
-            log.debug("a container could not be held down", container=spec.name, why=str(error))
+            log.debug("cannot throttle a container", container=spec.name, why=str(error))
 
     async def _look(self, ids: Sequence[AllocationId]) -> MemoryMeasured | None:
         free = min(self._total_bytes - self._squeezer.taken_bytes(), self._available_bytes())

@@ -35,7 +35,7 @@ async def probe(runtime: Runtime, container: str, address: str, health: Health) 
     """Return what is wrong with a task that runs; "" when nothing is. Takes no longer than its time-out."""
     with trio.move_on_after(health.timeout_s):
         return await _kind(runtime, container, address, health)
-    return f"no answer within {health.timeout_s:g} s"
+    return f"no response within {health.timeout_s:g} s"
 
 
 def _kind(runtime: Runtime, container: str, address: str, health: Health) -> Awaitable[str]:
@@ -69,7 +69,7 @@ async def _http(stream: trio.SocketStream, address: str, health: HttpCheck | Non
     request = f"GET {health.path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: fofoca-health\r\nConnection: close\r\n\r\n"
     status, text = await answered_status(stream, request.encode("ascii"))
     if status is None:
-        return f"GET {health.path}: no HTTP answer: {text[:100]!r}"
+        return f"GET {health.path}: the response is not HTTP: {text[:100]!r}"
     if health.status_min <= status <= health.status_max:
         return ""
     return f"GET {health.path}: status {text[:100]}, expected {health.status_min} to {health.status_max}"

@@ -49,7 +49,7 @@ class RangeJournal:
             try:
                 self._output.take(name, self.directory.path / name)
             except OSError as error:
-                log.warning("a task's output is lost", allocation=name, why=str(error))
+                log.warning("cannot store a task's output", allocation=name, why=str(error))
 
     def take(self, entries: Iterable[Entry], common: ContainerSpec) -> None:
         ended, lasting = [], []
@@ -115,4 +115,6 @@ class RangeJournal:
             if directory.exists() and directory.spec() is None:
                 directory.write_changed(spec)
         except OSError as error:
-            log.warning("a task has no spec, and can't be entered or changed", allocation=spec.name, why=str(error))
+            log.warning(
+                "cannot write a task's spec, so it cannot be entered or updated", allocation=spec.name, why=str(error)
+            )

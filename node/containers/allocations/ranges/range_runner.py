@@ -137,7 +137,7 @@ class RangeRunner:
         try:
             self._workers.directory(str(id_)).discard()
         except OSError as error:
-            log.warning("a range's directory stays until the agent's next start", range=str(id_), why=str(error))
+            log.warning("cannot remove a range's directory until the agent restarts", range=str(id_), why=str(error))
 
     # --- one range
 
@@ -152,10 +152,10 @@ class RangeRunner:
                 await self._work_off(run, common)
         except* EXPECTED as errors:
             run.cause = str(errors.exceptions[0])
-            log.warning("a range is given back", range=str(run.journal.work.id), why=run.cause)
+            log.warning("returning a range to the scheduler", range=str(run.journal.work.id), why=run.cause)
         except* Exception:
-            run.cause = "an error of this node's agent; its log has more"
-            log.exception("a range was lost to an error of this agent", range=str(run.journal.work.id))
+            run.cause = "internal error in the node's agent (see its log)"
+            log.exception("a range failed with an internal error", range=str(run.journal.work.id))
         finally:
             run.journal.directory.close()
         for worker in run.at_work:
@@ -277,7 +277,7 @@ def _has_stopped(directory: RangeDirectory) -> bool:
         if directory.spec() is not None and (directory.path / "journal").exists():
             return True
     except FileNotFoundError:
-        log.debug("a range was never begun", range=directory.name)
+        log.debug("a range was never started", range=directory.name)
     directory.discard()
     return False
 

@@ -79,16 +79,20 @@ class Allowances(msgspec.Struct, frozen=True):
         """Raise DiskFull unless this much is free where containers write, as far as can be told at their start."""
         disk = os.statvfs(self.disk)
         if (free := disk.f_bavail * disk.f_frsize) < wanted_bytes:
-            raise DiskFull(f"its disk has {format_size(free)} free, the job asks for {format_size(wanted_bytes)}")
+            raise DiskFull(
+                f"the node's disk has {format_size(free)} free, but the job requests {format_size(wanted_bytes)}"
+            )
 
     def privileges(self, allocation: Allocation) -> Privileges:
         """Return what the container's processes may do at most; NotAllowed."""
         requested = allocation.spec.security
         if requested.seccomp and requested.seccomp not in self.seccomp:
-            raise NotAllowed(f"this node has no system call filter {requested.seccomp} (security.seccomp_directory)")
+            raise NotAllowed(f"this node has no seccomp filter named {requested.seccomp} (security.seccomp_directory)")
         wanted = capabilities(requested)
         if beyond := sorted(set(wanted) - self.capabilities):
-            raise NotAllowed(f"this node allows no {', '.join(beyond)} (security.capabilities)")
+            raise NotAllowed(
+                f"this node does not allow these capabilities: {', '.join(beyond)} (security.capabilities)"
+            )
         return Privileges(wanted, self.seccomp.get(requested.seccomp), requested.masked_paths, self.selinux_context)
 
     def labels(self, features: frozenset[Feature], *, room_for_own: bool = False) -> dict[str, str]:
@@ -109,9 +113,9 @@ class Allowances(msgspec.Struct, frozen=True):
     def _root(self, name: str, owner: str, writable: bool) -> VolumeRoot:
         root = self.volumes.get(name)
         if root is None or (root.owners is not None and owner not in root.owners):
-            raise NotAllowed(f"this node has no volume {name} for {owner}")
+            raise NotAllowed(f"this node has no volume {name} that {owner} can use")
         if writable and not root.writable:
-            raise NotAllowed(f"the volume {name} is read-only on this node; ask for it read-only")
+            raise NotAllowed(f"volume {name} is read-only on this node, so it must be mounted read-only")
         return root
 
 
@@ -130,10 +134,12 @@ def read_allowances(
         if (obstacle := root.obstacle()) is None:
             usable[name] = root
         elif not (name == OWN and unasked):
-            log.warning("a volume is not offered", volume=name, why=obstacle)
+            log.warning("ignoring a configured volume", volume=name, why=obstacle)
     if security.selinux_context is not None and not SELINUX.exists():
         raise InvalidConfig(
-            "security.selinux_context", security.selinux_context, "expected none: SELinux is not active"
+            "security.selinux_context",
+            security.selinux_context,
+            "SELinux is not active on this host. Remove the setting.",
         )
     return Allowances(
         usable,
@@ -155,13 +161,17 @@ def _profiles(directory: str | None) -> dict[str, Path]:
         for path in sorted(Path(directory).glob("*.seccomp")):
             status = path.stat()
             if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) or status.st_size > PROFILE_BYTES_MAX:
-                raise InvalidConfig("security.seccomp_directory", str(path), "expected a file only root can change")
+                raise InvalidConfig(
+                    "security.seccomp_directory",
+                    str(path),
+                    f"The file must be writable only by root, and at most {PROFILE_BYTES_MAX >> 10} KiB.",
+                )
             profiles[path.name.removesuffix(".seccomp")] = path
         if not Path(directory).is_dir():
-            raise InvalidConfig("security.seccomp_directory", directory, "expected a directory")
+            raise InvalidConfig("security.seccomp_directory", directory, "The path must be a directory.")
     except OSError as error:
         raise InvalidConfig(
-            "security.seccomp_directory", directory, f"expected it readable: {error.strerror}"
+            "security.seccomp_directory", directory, f"The directory cannot be read: {error.strerror}."
         ) from None
     return profiles
 

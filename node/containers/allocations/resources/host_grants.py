@@ -50,15 +50,15 @@ class HostGrants(msgspec.Struct, frozen=True):
         text = await self.fetch(allocation.home, allocation.id.job) if script.text_at_home else script.text
         if user is None:
             if system:
-                raise NotAllowed("the image `host` is for this host's own users; submit without a token, on a node")
+                raise NotAllowed("the image `host` requires a local account (submit on a node, without a token)")
             return replace(spec, script=text) if text else spec
         if not self.accounts.was_same(user):
             await trio.to_thread.run_sync(self.accounts.check_same, user)
         if system and not self.settings.files:
-            raise NotAllowed("this node's files are not for jobs (host.files)")
+            raise NotAllowed("this node does not allow jobs to use the host's file system (host.files)")
         network = allocation.spec.network == HOST_NETWORK
         if network and not self.settings.network:
-            raise NotAllowed("this node's network is not for jobs (host.network)")
+            raise NotAllowed("this node does not allow jobs to use the host's network (host.network)")
         return replace(
             spec,
             env=self._environment(spec, allocation),

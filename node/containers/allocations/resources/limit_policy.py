@@ -87,7 +87,9 @@ class LimitPolicy(msgspec.Struct, frozen=True):
             yield DiskRate(self.disks[""], **usual)
         for each in requested.disks:
             if each.disk not in self.disks:
-                raise NotOffered(f"this node has no disk {each.disk or 'of its own that can be limited'}")
+                raise NotOffered(
+                    f"this node cannot limit I/O on {'disk ' + each.disk if each.disk else 'its data disk'}"
+                )
             yield DiskRate(self.disks[each.disk], each.read_bytes, each.write_bytes, each.read_ops, each.write_ops)
 
     def _device(self, name: str) -> Device:
@@ -154,7 +156,7 @@ def _disks(settings: Settings, data_directory: Path) -> Iterator[tuple[str, str]
     for name, text in settings.disks.items():
         disk = whole_disk(Path(text)) if text.startswith("/") else None
         if disk is None:
-            raise InvalidConfig(f"limits.disks.{name}", text, "expected a disk, such as /dev/sda, or a path on one")
+            raise InvalidConfig(f"limits.disks.{name}", text, "Use a disk such as /dev/sda, or a path on a disk.")
         yield name, disk
 
 
@@ -162,14 +164,18 @@ def _devices(settings: Settings) -> Iterator[tuple[str, Device]]:
     for name, text in settings.devices.items():
         path, _, access = text.partition(":")
         if not path.startswith("/dev/") or ".." in path or set(access) - set("rwm"):
-            raise InvalidConfig(f"limits.devices.{name}", text, "expected /dev/..., with :rw or such behind it")
+            raise InvalidConfig(
+                f"limits.devices.{name}",
+                text,
+                "Use a path below /dev, optionally followed by an access mode such as :rw.",
+            )
         try:
             status = os.stat(path)
         except OSError as error:
-            log.warning("a device is not offered", device=name, why=f"{path}: {error.strerror}")
+            log.warning("ignoring a configured device", device=name, why=f"{path}: {error.strerror}")
             continue
         if not (stat.S_ISCHR(status.st_mode) or stat.S_ISBLK(status.st_mode)):
-            raise InvalidConfig(f"limits.devices.{name}", text, "expected a device file")
+            raise InvalidConfig(f"limits.devices.{name}", text, "The path must be a device file.")
         kind = "b" if stat.S_ISBLK(status.st_mode) else "c"
         number = f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
         ordered = "".join(each for each in "rwm" if each in (access or "rw"))

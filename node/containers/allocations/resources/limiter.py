@@ -94,7 +94,7 @@ class Limiter:
         async with self._lock:
             running = self._running.get(spec.name)
             if running is None:
-                raise NotOffered("it does not run (any more)")
+                raise NotOffered("it is not running")
             limits = self._limits(spec, requested)
             if requested.exclusive_cores:
                 kept = running.spec.limits.groups
@@ -137,7 +137,7 @@ class Limiter:
             return replace(limits, groups=replace(limits.groups, cores=wished))
         cores = tuple(core for core in wished if core in shared) if wished else shared
         if not cores:
-            raise NotOffered(f"cores {requested.cores} are owned by other tasks")
+            raise NotOffered(f"cores {requested.cores} are reserved exclusively for other tasks")
         return replace(limits, groups=replace(limits.groups, cores=cores))
 
     async def _spread(self, names: tuple[str, ...]) -> None:
@@ -152,7 +152,7 @@ class Limiter:
             try:
                 await self._apply(running, replace(running.spec, limits=limits))
             except ContainerError as error:  # it has just ended, mostly
-                log.warning("a container stays on its cores", container=name, why=str(error))
+                log.warning("cannot change a container's cores", container=name, why=str(error))
 
     async def _apply(self, running: _Running, spec: ContainerSpec) -> None:
         if spec != running.spec:

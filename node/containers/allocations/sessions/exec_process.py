@@ -86,9 +86,9 @@ class Holders:
                 check=False,
             )
         except OSError as error:
-            raise Busy(f"no session can be started: {error.strerror}") from None
+            raise Busy(f"Cannot start a session: {error.strerror}.") from None
         if done.returncode:
-            raise Busy(f"no session can be started: {done.stderr.decode(errors='replace').strip()[-200:]}")
+            raise Busy(f"Cannot start a session: {done.stderr.decode(errors='replace').strip()[-200:]}")
 
     async def ask(
         self, token: str, kind: bytes, first: int = 0, second: int = 0, wait_s: float = 0.0, data: bytes = b""
@@ -100,7 +100,7 @@ class Holders:
                 number, *lengths = ANSWER.unpack(await _received(stream, ANSWER.size))
                 texts = [await _received(stream, length) for length in lengths]
         except (OSError, trio.BrokenResourceError):
-            raise NotFound("no such session (any more)") from None
+            raise NotFound("The session does not exist or has ended.") from None
         return number, texts[0], texts[1]
 
     def forget(self, token: str) -> None:

@@ -114,14 +114,19 @@ class ExecSessions:
             del self._sessions[token]
             raise
         action = f"{request.copy} {request.path}" if request.copy else " ".join(request.argv)[:200]
-        log.info("entered", user=user, container=container, what=action, tty=request.tty)
+        log.info("session opened", user=user, container=container, what=action, tty=request.tty)
         return token
 
     def _check_room(self, user: str) -> None:
         if len(self._sessions) >= SESSIONS_MAX:
-            raise Busy(f"this node already has {SESSIONS_MAX} sessions inside containers")
+            raise Busy(
+                f"Cannot open a session: this node has reached its limit of {SESSIONS_MAX} sessions. Try again later."
+            )
         if sum(each.user == user for each in self._sessions.values()) >= PER_USER_MAX:
-            raise Busy(f"this node already has {PER_USER_MAX} sessions of {user}")
+            raise Busy(
+                f"Cannot open a session: {user} has reached the limit of {PER_USER_MAX} sessions on this node. "
+                "Close one first."
+            )
 
     async def write(self, user: str, token: str, offset: int, data: bytes, ended: bool) -> int:
         """Pass input on; return how much of the input has been taken in all. `ended`: nothing follows this piece."""
@@ -140,7 +145,7 @@ class ExecSessions:
         if control.rows and control.columns:
             _check_size(control.rows, control.columns)
         if control.signal and control.signal not in SIGNALS:
-            raise InvalidValue("signal", control.signal, f"expected one of {', '.join(SIGNALS)}")
+            raise InvalidValue("signal", control.signal, f"Use one of these signals: {', '.join(SIGNALS)}.")
         await self._ask(user, token, CONTROL, control.rows, control.columns, data=control.signal.encode())
 
     async def close(self, user: str, token: str) -> None:
@@ -151,7 +156,7 @@ class ExecSessions:
         self._sessions.pop(token, None)
         with suppress(NotFound):
             await self._holders.ask(token, END)
-        log.info("left", user=session.user, container=session.container)
+        log.info("session closed", user=session.user, container=session.container)
 
     async def _ask(
         self, user: str, token: str, kind: bytes, first: int, second: int, wait_s: float = 0.0, data: bytes = b""
@@ -183,7 +188,7 @@ class ExecSessions:
         await self._recovered.wait()
         session = self._sessions.get(token)
         if session is None or session.user != user:
-            raise NotFound("no such session (any more)")
+            raise NotFound("The session does not exist or has ended.")
         session.heard_s = trio.current_time()
         return session
 
@@ -192,21 +197,25 @@ def check(request: ExecRequest) -> None:
     """Raise InvalidValue for what no container could run."""
     words = (*request.argv, request.path)
     if any("\0" in word for word in words) or sum(len(word.encode()) for word in words) > WORDS_BYTES_MAX:
-        raise InvalidValue("argv", "", f"expected texts without NUL, {WORDS_BYTES_MAX:,} bytes at most")
+        raise InvalidValue(
+            "argv",
+            "",
+            f"The arguments must not contain NUL characters, and can have at most {WORDS_BYTES_MAX:,} bytes in total.",
+        )
     if request.copy:
         if request.copy not in ("get", "put"):
-            raise InvalidValue("copy", request.copy, "expected get or put")
+            raise InvalidValue("copy", request.copy, "Use 'get' or 'put'.")
         if not request.path.startswith("/"):
-            raise InvalidValue("path", request.path, "expected an absolute path in the container")
+            raise InvalidValue("path", request.path, "Use an absolute path in the container.")
     elif not request.argv or not request.argv[0]:
-        raise InvalidValue("argv", list(request.argv), "expected a command")
+        raise InvalidValue("argv", list(request.argv), "A command is required.")
     if request.tty:
         _check_size(request.rows, request.columns)
     if not 1 <= request.idle_s <= IDLE_S_MAX:
-        raise InvalidValue("idle_s", request.idle_s, f"expected 1 to {IDLE_S_MAX:,}")
+        raise InvalidValue("idle_s", request.idle_s, f"The value must be from 1 to {IDLE_S_MAX:,}.")
 
 
 def _check_size(rows: int, columns: int) -> None:
     for name, value in (("rows", rows), ("columns", columns)):
         if not 1 <= value <= SIZE_MAX:
-            raise InvalidValue(name, value, f"expected 1 to {SIZE_MAX:,}")
+            raise InvalidValue(name, value, f"The value must be from 1 to {SIZE_MAX:,}.")

@@ -139,9 +139,9 @@ class LogReader:
         try:
             self._runtime.await_reader(str(id), stream, readers.least, readers.until_s - now_s)
         except UnknownContainerError:
-            log.debug("read before it was set up", container=str(id))
+            log.debug("output was read before the container was set up", container=str(id))
         except OSError as error:
-            log.warning("a command does not wait for its reader", container=str(id), why=str(error))
+            log.warning("cannot make a command wait for its reader", container=str(id), why=str(error))
         return reader
 
     def _folder(self, id: AllocationId) -> Path:

@@ -85,14 +85,14 @@ def _file_content(entry: Entry, on_disk: bytes, offset: int) -> Iterator[bytes]:
     try:
         file_fd = os.open(on_disk, os.O_RDONLY | os.O_NOFOLLOW)
     except OSError as error:
-        raise ImageError(f"the stored image is damaged: {shown(entry.path)}: {error.strerror}") from error
+        raise ImageError(f"The stored image is damaged: cannot open {shown(entry.path)}: {error.strerror}.") from error
     with held(file_fd):
         if os.fstat(file_fd).st_size != entry.size_bytes:
-            raise ImageError(f"the stored image is damaged: {shown(entry.path)} has another size than it had")
+            raise ImageError(f"The stored image is damaged: the size of {shown(entry.path)} has changed.")
         while offset < entry.size_bytes:
             chunk = os.pread(file_fd, min(_CHUNK_BYTES, entry.size_bytes - offset), offset)
             if not chunk:
-                raise ImageError(f"the stored image is damaged: {shown(entry.path)} became shorter")
+                raise ImageError(f"The stored image is damaged: {shown(entry.path)} was truncated.")
             offset += len(chunk)
             yield chunk
 

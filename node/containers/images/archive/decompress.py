@@ -67,7 +67,7 @@ class _Streams:
             if self._decompressor.needs_input and not self._pending:
                 self._pending = self._packed.read(_INPUT_CHUNK_BYTES)
                 if not self._pending:
-                    raise EOFError("the compressed data ends early")
+                    raise EOFError("the compressed data ends unexpectedly")
             data, self._pending = self._pending, b""
             piece = self._decompressor.decompress(data, size)
             if piece:
@@ -91,13 +91,14 @@ class _Metered:
         try:
             content = self._inner.read(size)
         except _DAMAGE as error:
-            raise ArchiveError(f"the compressed archive is damaged or truncated: {error}") from error
+            raise ArchiveError(f"The compressed archive is damaged or truncated: {error}.") from error
         except OSError as error:
-            raise ArchiveError(f"the archive cannot be read: {error.strerror or error}") from error
+            raise ArchiveError(f"Cannot read the archive: {error.strerror or error}.") from error
         self._read_bytes += len(content)
         if self._read_bytes > self._bytes_max:
             raise ArchiveError(
-                f"more than {self._bytes_max} bytes come out of {self._packed_bytes} packed ones: refused as a bomb"
+                f"The archive was rejected as a decompression bomb: {self._packed_bytes} compressed bytes expand to "
+                f"more than {self._bytes_max} bytes."
             )
         return content
 
@@ -137,8 +138,8 @@ def _zstd(packed: IO[bytes]) -> Iterator[ByteSource]:
         program = shutil.which("zstd")
         if program is None:
             raise ArchiveError(
-                "the archive is compressed with zstd, which this host cannot read;"
-                " install the package zstd, or pack it with gzip or xz"
+                "The archive is compressed with zstd, which this host cannot read. "
+                "Install the zstd package, or compress the archive with gzip or xz."
             ) from None
         with _zstd_program(program, packed) as content:
             yield content
@@ -171,7 +172,7 @@ class _ProgramOutput:
         assert self._program.stdout is not None
         content = self._program.stdout.read(size)
         if len(content) < size and self._program.wait() != 0:
-            raise EOFError("zstd refused it")
+            raise EOFError("zstd could not decompress it")
         return content
 
 

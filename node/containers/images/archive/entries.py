@@ -99,14 +99,14 @@ def checked_path(name: bytes, bounds: Bounds) -> bytes:
     """
     parts = [part for part in name.split(b"/") if part not in (b"", b".")]
     if b".." in parts:
-        raise ArchiveError(f"{shown(name)}: '..' in a path; entries must stay inside the root file system")
+        raise ArchiveError(f"The path {shown(name)} contains '..'. Entries must stay inside the root file system.")
     if b"\0" in name:
-        raise ArchiveError(f"{shown(name)}: a NUL in a path")
+        raise ArchiveError(f"The path {shown(name)} contains a NUL byte.")
     path = b"/".join(parts)
     if len(path) > bounds.path_bytes_max or len(parts) > bounds.depth_max or any(len(part) > 255 for part in parts):
         raise ArchiveError(
-            f"{shown(name)}: the path is too long; at most {bounds.path_bytes_max} bytes,"
-            f" {bounds.depth_max} levels and 255 bytes a name are taken"
+            f"The path {shown(name)} is too long. The limits are {bounds.path_bytes_max} bytes, {bounds.depth_max} "
+            "levels and 255 bytes per component."
         )
     return path
 
@@ -123,8 +123,10 @@ def inside(folder: bytes, member: Member, bounds: Bounds) -> bool:
 def check_attributes(member: Member) -> None:
     """Raise ArchiveError for numbers that no file can have."""
     if not (0 <= member.uid <= ID_MAX and 0 <= member.gid <= ID_MAX):
-        raise ArchiveError(f"{shown(member.name)}: owner {member.uid}:{member.gid} is out of range")
+        raise ArchiveError(f"The owner {member.uid}:{member.gid} of {shown(member.name)} is out of range.")
     if abs(member.mtime_s) > MTIME_S_MAX:
-        raise ArchiveError(f"{shown(member.name)}: modification time {member.mtime_s} is out of range")
+        raise ArchiveError(f"The modification time {member.mtime_s} of {shown(member.name)} is out of range.")
     if len(member.capability) > CAPABILITY_BYTES_MAX:
-        raise ArchiveError(f"{shown(member.name)}: security.capability of {len(member.capability)} bytes")
+        raise ArchiveError(
+            f"The security.capability attribute of {shown(member.name)} is too large ({len(member.capability)} bytes)."
+        )

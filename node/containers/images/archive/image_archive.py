@@ -41,7 +41,10 @@ class PackedFile(msgspec.Struct, frozen=True):
     def text(self) -> bytes:
         """Return the content of a small file; raises ArchiveError for a large one."""
         if self.size_bytes > TEXT_BYTES_MAX:
-            raise ArchiveError(f"{self.name}: {self.size_bytes} bytes of JSON; at most {TEXT_BYTES_MAX} are taken")
+            raise ArchiveError(
+                f"{self.name} is too large ({self.size_bytes} bytes). "
+                f"The limit for JSON files is {TEXT_BYTES_MAX} bytes."
+            )
         return self.path.read_bytes()
 
 
@@ -69,7 +72,7 @@ class PackedFiles:
         for name in names:
             if (file := self._find(name)) is not None:
                 return file
-        raise ArchiveError(f"{names[0][:200]!r} is named by the image's manifest, but the archive does not hold it")
+        raise ArchiveError(f"The image's manifest references {names[0][:200]!r}, which is missing from the archive.")
 
     def _find(self, name: str) -> PackedFile | None:
         for _ in range(LINKS_MAX):
@@ -103,7 +106,7 @@ def collect(members: Iterable[Member], folder: Path, bounds: Bounds) -> PackedFi
             return None
         if len(files) + len(links) > FILES_MAX:
             if PackedFiles(files, links).has_blobs:
-                raise ArchiveError(f"{shown(path)}: a packed image of more than {FILES_MAX} files")
+                raise ArchiveError(f"The image archive has more than {FILES_MAX} files (at {shown(path)}).")
             return None
     return PackedFiles(*_unwrapped(files, links))
 
@@ -133,7 +136,7 @@ def _copied(member: Member, name: str, path: Path, room_bytes: int) -> PackedFil
         for chunk in member.content:
             size_bytes += len(chunk)
             if size_bytes > room_bytes:
-                raise ArchiveError(f"{shown(name.encode())}: the packed image is larger than what is taken")
+                raise ArchiveError(f"The image archive exceeds the size limit (at {shown(name.encode())}).")
             digest.update(chunk)
             file.write(chunk)
     return PackedFile(name, path, f"sha256:{digest.hexdigest()}", size_bytes)

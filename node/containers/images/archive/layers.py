@@ -49,7 +49,9 @@ class LayeredBuilder(RootfsBuilder):
             return
         target = name.removeprefix(WHITEOUT)
         if not name.startswith(WHITEOUT) or target in (b"", b".", b".."):
-            raise ArchiveError(f"{shown(path)}: a whiteout must name one entry of its own directory")
+            raise ArchiveError(
+                f"The whiteout {shown(path)} is not valid. A whiteout must name one entry in its own directory."
+            )
         self._remove(self._behind_links(joined(folder, target)), self._fresh)
 
     def _keep(self, path: bytes, node: Node) -> None:

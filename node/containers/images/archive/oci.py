@@ -158,7 +158,9 @@ def best(manifests: Sequence[Descriptor]) -> Descriptor:
     ]
     if not ranked:
         others = ", ".join(sorted({str(each.platform) for each in manifests}))[:200]
-        raise ArchiveError(f"there is no image for {platforms.here()}, only for {others or 'nothing'}")
+        raise ArchiveError(
+            f"The image is not available for {platforms.here()}. Available platforms: {others or 'none'}."
+        )
     return min(ranked, key=lambda each: each[0])[1]
 
 
@@ -170,8 +172,8 @@ def read(packed: PackedFiles) -> ImagePlan | None:
         return plan(*_chosen(list(_in_manifest(packed))).files())
     if packed.has_blobs:
         raise ArchiveError(
-            "the archive holds parts of an image, but neither manifest.json nor index.json, which say how they belong"
-            " together; pack the whole image, for example with `docker save`"
+            "The archive contains image blobs but neither manifest.json nor index.json. "
+            "Export the whole image, for example with `docker save`."
         )
     return None
 
@@ -185,7 +187,8 @@ def _chosen(images: Sequence[_PackedImage]) -> _PackedImage:
         names = list(dict.fromkeys(each.name for _, each in ranked if each.name)) or (others if not ranked else [])
         told = f" ({', '.join(names[:8])[:200]})" if names else ""
         raise ArchiveError(
-            f"the archive holds {count} images for {platforms.here()}{told}; pack exactly one, by its name and tag"
+            f"The archive contains {count} images for {platforms.here()}{told}. "
+            "Export exactly one image, by name and tag."
         )
     return min(ranked, key=lambda each: each[0])[1]
 
@@ -225,7 +228,7 @@ def _listed(packed: PackedFiles, index: _Index) -> list[tuple[Descriptor, Descri
                 manifests.append((top, each))
         level = deeper
     if level:
-        raise ArchiveError(f"indexes within indexes, more than {INDEX_DEPTH_MAX} deep")
+        raise ArchiveError(f"The image's indexes are nested more than {INDEX_DEPTH_MAX} levels deep.")
     return manifests
 
 
@@ -246,18 +249,21 @@ def _files(packed: PackedFiles, manifest: _Manifest) -> _Files:
 
 def _blob(packed: PackedFiles, descriptor: Descriptor) -> PackedFile:
     if not is_digest(descriptor.digest):
-        raise ArchiveError(f"digest {descriptor.digest[:80]!r}; only sha256 with 64 hexadecimal digits is taken")
+        raise ArchiveError(
+            f"The digest {descriptor.digest[:80]!r} is not supported. "
+            "Only sha256 with 64 hexadecimal digits is accepted."
+        )
     name = descriptor.digest.removeprefix("sha256:")
     file = packed.get(f"blobs/sha256/{name}", name, f"{name}.manifest.json")
     _check(file, descriptor.digest)
     if file.size_bytes != descriptor.size:
-        raise ArchiveError(f"{file.name}: has {file.size_bytes} bytes, its descriptor says {descriptor.size}")
+        raise ArchiveError(f"{file.name} has {file.size_bytes} bytes, but its descriptor specifies {descriptor.size}.")
     return file
 
 
 def _check(file: PackedFile, digest: str) -> None:
     if file.digest != digest:
-        raise ArchiveError(f"{file.name}: its content is {file.digest}, wanted was {digest}")
+        raise ArchiveError(f"{file.name} has the digest {file.digest}, but {digest} was expected.")
 
 
 def _lists_images(packed: PackedFiles) -> bool:
@@ -297,14 +303,15 @@ def _docker_image(image: str, name: str, files: _Files) -> _PackedImage:
 def plan(config_file: PackedFile, layers: Sequence[PackedFile]) -> ImagePlan:
     configuration = _decode(config_file, _Configuration)
     if platforms.rank(configuration.platform) is None:
-        raise ArchiveError(f"the image is for {configuration.platform}; this node runs {platforms.here()}")
+        raise ArchiveError(f"The image is built for {configuration.platform}, but this node runs {platforms.here()}.")
     digests = configuration.rootfs.diff_ids or ()
     if not 1 <= len(layers) <= LAYERS_MAX or len(layers) != len(digests):
         raise ArchiveError(
-            f"the image has {len(layers)} layers and digests of {len(digests)}; expected 1 to {LAYERS_MAX} and as many"
+            f"The image has {len(layers)} layers and {len(digests)} layer digests. "
+            f"It must have 1 to {LAYERS_MAX} layers and one digest for each."
         )
     if not all(is_digest(digest) for digest in digests):
-        raise ArchiveError("the image's configuration names a layer by something else than a sha256 digest")
+        raise ArchiveError("The image's configuration contains a layer digest that is not a sha256 digest.")
     run = configuration.config or _Run()
     pairs = zip(layers, digests, strict=True)
     return ImagePlan(tuple(Layer(*pair) for pair in pairs), _config(run), run.stop_signal or "")
@@ -365,4 +372,4 @@ def _decode(file: PackedFile, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(file.text(), type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ArchiveError(f"{file.name}: is not what an image of its kind has there ({str(error)[:200]})") from None
+        raise ArchiveError(f"Cannot parse the image metadata in {file.name}: {str(error)[:200]}.") from None

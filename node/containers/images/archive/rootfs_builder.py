@@ -64,13 +64,15 @@ MOUNT_FILES = (b"etc/hosts", b"etc/resolv.conf")
 NO_LINKS = (b"dev", b"proc", b"sys", b"tmp")
 """Mounted in every container, so that they must be directories; the others may be links to some."""
 LEFT_OUT = (Kind.CHARACTER_DEVICE, Kind.BLOCK_DEVICE)
-DEVICES_NOTE = "left out, since containers have devices of their own"
+DEVICES_NOTE = "skipped because containers have their own devices"
 USUAL = frozenset((b"bin", b"etc", b"lib", b"sbin", b"usr", b"var"))
 USUAL_MIN = 3
-WRAPPED_NOTE = "a whole root file system lies in a folder, where containers don't look; pack what is in it"
-UNWRAPPED_NOTE = "the image is what is in this folder, and nothing beside it"
-ATTRIBUTES_NOTE = "without access control lists and extended attributes, which images don't keep"
-OWNERS_NOTE = f"owned by nobody in containers, which have no ids above {CONTAINER_ID_MAX}"
+WRAPPED_NOTE = (
+    "the root file system is inside a subdirectory, where containers cannot use it (archive its contents instead)"
+)
+UNWRAPPED_NOTE = "only the contents of this directory were imported"
+ATTRIBUTES_NOTE = "imported without access control lists and extended attributes, which images do not store"
+OWNERS_NOTE = f"owned by nobody in containers, which have no IDs above {CONTAINER_ID_MAX}"
 
 
 class Node(msgspec.Struct):
@@ -125,7 +127,7 @@ class RootfsBuilder:
         path = checked_path(member.name, self._bounds)
         check_attributes(member)
         if not path and member.kind is not Kind.DIRECTORY:
-            raise ArchiveError(f"{shown(member.name)}: the root must be a directory, not a {member.kind.label}")
+            raise ArchiveError(f"The root entry {shown(member.name)} must be a directory, not a {member.kind.label}.")
         usual_device = member.kind is Kind.CHARACTER_DEVICE and USUAL_DEVICES.get(path) == member.device
         if usual_device:
             self._left_out.add(path)
@@ -150,7 +152,7 @@ class RootfsBuilder:
     def finish(self) -> list[Entry]:
         """Add the mount points that are missing, set the directories' attributes and return what is there."""
         if not self._nodes:
-            raise ArchiveError("the archive holds no files")
+            raise ArchiveError("The archive contains no files.")
         if folder := self.folder_with_all():
             self.notes.add(WRAPPED_NOTE, folder)
         self._create_mount_points()
@@ -177,7 +179,7 @@ class RootfsBuilder:
             return path
         real = follow(folder, self._target_at)
         if real is None:
-            raise ArchiveError(f"{shown(path)}: lies below links that lead in a circle")
+            raise ArchiveError(f"The path {shown(path)} contains a symlink loop.")
         return checked_path(real + b"/" + name, self._bounds)
 
     def _target_of(self, hard_link: Member) -> bytes:
@@ -203,7 +205,7 @@ class RootfsBuilder:
                 self._count_entry(path)
                 self._create(parent, Member(parent, Kind.DIRECTORY))
             elif node.kind is not Kind.DIRECTORY:
-                raise ArchiveError(f"{shown(path)}: lies below {shown(parent)}, which is a {node.kind.label}")
+                raise ArchiveError(f"Cannot create {shown(path)}: its parent {shown(parent)} is a {node.kind.label}.")
             end = path.find(b"/", end + 1)
 
     def _create(self, path: bytes, member: Member) -> None:
@@ -260,13 +262,15 @@ class RootfsBuilder:
     def _count_entry(self, name: bytes) -> None:
         self._total_entries += 1
         if self._total_entries > self._bounds.entries_max:
-            raise ArchiveError(f"{shown(name)}: more than {self._bounds.entries_max} entries")
+            raise ArchiveError(f"The archive has more than {self._bounds.entries_max} entries (at {shown(name)}).")
 
     def _count_bytes(self, path: bytes, count: int) -> None:
         self._total_bytes += count
         if self._total_bytes > self._bounds.total_bytes_max:
             most = self._bounds.total_bytes_max
-            raise ArchiveError(f"{shown(path)}: more than {most} bytes of files in all (images.disk_bytes_max)")
+            raise ArchiveError(
+                f"The files exceed the limit of {most} bytes set by images.disk_bytes_max (at {shown(path)})."
+            )
 
     def _set_file_attributes(self, file_fd: int, node: Node) -> None:
         if self._privileged:
@@ -281,7 +285,8 @@ class RootfsBuilder:
     def _create_symlink(self, path: bytes, member: Member) -> None:
         if not 0 < len(member.target) <= self._bounds.path_bytes_max or b"\0" in member.target:
             raise ArchiveError(
-                f"{shown(path)}: a symlink's target has 1 to {self._bounds.path_bytes_max} bytes and no NUL"
+                f"The target of symlink {shown(path)} must have 1 to {self._bounds.path_bytes_max} bytes and no NUL "
+                "byte."
             )
         node = _node_of(member)
         on_disk = self._on_disk(path)
@@ -301,8 +306,8 @@ class RootfsBuilder:
         target = self._target_of(member)
         node = self._nodes.get(target)
         if node is None or node.kind is Kind.DIRECTORY:
-            problem = "is a directory" if node else "is no earlier entry of the archive"
-            raise ArchiveError(f"{shown(path)}: a hard link to {shown(member.target)}, which {problem}")
+            problem = "is a directory" if node else "is not an earlier entry of the archive"
+            raise ArchiveError(f"{shown(path)} is a hard link to {shown(member.target)}, which {problem}.")
         os.link(self._on_disk(target), self._on_disk(path), follow_symlinks=False)
         self._keep(path, node)
 
@@ -322,7 +327,8 @@ class RootfsBuilder:
                 self.add(Member(path, Kind.DIRECTORY, mode))
             elif node.kind is not Kind.DIRECTORY and (node.kind is not Kind.SYMLINK or path in NO_LINKS):
                 raise ArchiveError(
-                    f"{shown(path)}: is a {node.kind.label}; it must be a directory, containers get a mount there"
+                    f"{shown(path)} is a {node.kind.label}. It must be a directory, because containers use it as a "
+                    "mount point."
                 )
         for name in MOUNT_FILES:
             path = self._behind_links(name)
@@ -334,7 +340,7 @@ class RootfsBuilder:
             if node is None:
                 self.add(Member(path, Kind.FILE, 0o644))
             elif node.kind is not Kind.FILE:
-                raise ArchiveError(f"{shown(path)}: is a {node.kind.label}; it must be a file")
+                raise ArchiveError(f"{shown(path)} is a {node.kind.label}. It must be a regular file.")
 
     def _entries(self) -> list[Entry]:
         first_path: dict[int, bytes] = {}

@@ -46,8 +46,8 @@ def read_old_map(block: bytes, next_block: NextBlock, name: bytes) -> list[Segme
 def _fields(text: bytes, name: bytes) -> Iterator[int]:
     for start in range(0, len(text), 24):
         if text[start]:  # unused ones are empty
-            yield number(text[start : start + 12], "map of a sparse file", name)
-            yield number(text[start + 12 : start + 24], "map of a sparse file", name)
+            yield number(text[start : start + 12], "sparse map", name)
+            yield number(text[start + 12 : start + 24], "sparse map", name)
 
 
 def read_pax_map(attributes: dict[bytes, bytes], next_block: NextBlock, name: bytes) -> list[Segment]:
@@ -71,13 +71,13 @@ def _lines(next_block: NextBlock, name: bytes) -> Iterator[bytes]:
 
 def _decimal(word: bytes, name: bytes) -> int:
     if not word.isdigit() or len(word) > 20:
-        raise ArchiveError(f"{shown(name)}: the map of a sparse file is damaged")
+        raise ArchiveError(f"The sparse map of {shown(name)} is damaged.")
     return int(word)
 
 
 def _check_count(segments: int, name: bytes) -> None:
     if segments > SEGMENTS_MAX:
-        raise ArchiveError(f"{shown(name)}: a sparse file in more than {SEGMENTS_MAX} pieces")
+        raise ArchiveError(f"The sparse file {shown(name)} has more than {SEGMENTS_MAX} segments.")
 
 
 def _pairs(numbers: Sequence[int]) -> list[Segment]:
@@ -91,7 +91,7 @@ def filled(
     at = 0
     for offset, length in (*segments, (size_bytes, 0)):
         if offset < at or offset + length > size_bytes:
-            raise ArchiveError(f"{shown(name)}: the map of a sparse file does not fit its size of {size_bytes} bytes")
+            raise ArchiveError(f"The sparse map of {shown(name)} does not match the file's size of {size_bytes} bytes.")
         yield from _zeros(offset - at)
         yield from data(length)
         at = offset + length

@@ -47,7 +47,9 @@ def number(text: bytes, field: str, name: bytes = b"") -> int:
         return int.from_bytes(bytes([text[0] & 0x7F if text[0] == 0x80 else 0xFF]) + text[1:], "big", signed=True)
     digits = text.strip(b" \0").partition(b"\0")[0]
     if digits.strip(b"01234567"):
-        raise ArchiveError(f"{shown(name) + ': ' if name else ''}a tar header's {field} is no number: {text!r}")
+        raise ArchiveError(
+            f"{shown(name) + ': ' if name else ''}The {field} field of a tar header is not a number: {text!r}."
+        )
     return int(digits or b"0", 8)
 
 
@@ -58,7 +60,9 @@ def attribute(attributes: dict[bytes, bytes], key: bytes, text: bytes, name: byt
         return number(text, key.decode(), name)
     match = _PAX_NUMBER.fullmatch(value)
     if match is None:
-        raise ArchiveError(f"{shown(name)}: an extended header's {key.decode()} is no number: {value[:40]!r}")
+        raise ArchiveError(
+            f"The {key.decode()} record in the extended header of {shown(name)} is not a number: {value[:40]!r}."
+        )
     # Downwards, as the whole seconds of a file's time are counted.
     return int(match[1]) - (value.startswith(b"-") and bool((match[2] or b"").strip(b"0")))
 
@@ -80,7 +84,7 @@ def pax_records(text: bytes) -> dict[bytes, bytes]:
         end = start + int(match[1]) if match else 0
         key, equals, value = text[match.end() : end - 1].partition(b"=") if match else (b"", b"", b"")
         if not equals or end > len(text) or text[end - 1 : end] != b"\n":
-            raise ArchiveError("an extended tar header is damaged")
+            raise ArchiveError("An extended tar header is damaged.")
         if key in _RECORDS:
             records[key] = value
         elif key.startswith(LOST):

@@ -80,10 +80,12 @@ class TarReader:
                 self._read_extended(block, attributes)
                 next_block = self._next_header()
                 if next_block is None:
-                    raise ArchiveError("the tar ends after an extended header: it is damaged")
+                    raise ArchiveError("The tar archive is damaged: it ends after an extended header.")
                 block = next_block
             else:
-                raise ArchiveError(f"more than {EXTENDED_HEADERS_IN_A_ROW_MAX} extended headers in a row in the tar")
+                raise ArchiveError(
+                    f"The tar archive has more than {EXTENDED_HEADERS_IN_A_ROW_MAX} consecutive extended headers."
+                )
             if block[156:157] != VOLUME_LABEL:
                 yield self._member(block, self._global | attributes)
         self._read_to_end()
@@ -95,10 +97,16 @@ class TarReader:
         if not block.strip(b"\0") and (len(block) == BLOCK_BYTES or not (block or self._needs_end_mark)):
             return None
         if len(block) < BLOCK_BYTES and not self._first:
-            raise ArchiveError("the tar ends without its end mark: it is truncated")
+            raise ArchiveError("The tar archive is truncated: its end marker is missing.")
         if len(block) < BLOCK_BYTES or not checksum_matches(block):
-            place = "this is no tar archive" if self._first else "a header's checksum is wrong: the tar is damaged"
-            raise ArchiveError(f"{place} (plain or compressed with gzip, bzip2, xz or zstd is taken)")
+            place = (
+                "The file is not a tar archive"
+                if self._first
+                else "The tar archive is damaged: a header has a wrong checksum"
+            )
+            raise ArchiveError(
+                f"{place}. Use a tar archive that is uncompressed or compressed with gzip, bzip2, xz or zstd."
+            )
         self._first = False
         return block
 
@@ -106,7 +114,8 @@ class TarReader:
         size_bytes = number(block[124:136], "size")
         if size_bytes > EXTENDED_HEADER_BYTES_MAX:
             raise ArchiveError(
-                f"an extended tar header of {size_bytes} bytes; at most {EXTENDED_HEADER_BYTES_MAX} are taken"
+                f"An extended tar header is too large ({size_bytes} bytes). "
+                f"The limit is {EXTENDED_HEADER_BYTES_MAX} bytes."
             )
         text = self._read_exactly(size_bytes)
         self._unread_bytes = -size_bytes % BLOCK_BYTES
@@ -122,7 +131,7 @@ class TarReader:
         name = attributes.get(SPARSE_NAME) or attributes.get(b"path") or name_of(block)
         kind = _KINDS.get(block[156:157])
         if kind is None:
-            raise ArchiveError(f"{shown(name)}: is of tar type {block[156:157]!r}, which is not taken")
+            raise ArchiveError(f"{shown(name)} has the unsupported tar type {block[156:157]!r}.")
         if kind is Kind.FILE and name.endswith(b"/"):
             kind = Kind.DIRECTORY  # how tar said it before there was a type for it
         member = Member(
@@ -149,7 +158,7 @@ class TarReader:
         name = member.name
         data_bytes = attribute(attributes, b"size", block[124:136], name)
         if data_bytes < 0:
-            raise ArchiveError(f"{shown(name)}: a negative size in the tar header")
+            raise ArchiveError(f"{shown(name)} has a negative size in its tar header.")
         if not sparse.is_sparse(block[156:157], attributes):
             self._unread_bytes = data_bytes + -data_bytes % BLOCK_BYTES
             member.size_bytes, member.content = data_bytes, self._content(data_bytes)
@@ -165,7 +174,7 @@ class TarReader:
 
     def _next_data_block(self) -> bytes:
         if self._unread_bytes < BLOCK_BYTES:
-            raise ArchiveError("the map of a sparse file does not end: the tar is damaged")
+            raise ArchiveError("The tar archive is damaged: a sparse map is incomplete.")
         self._unread_bytes -= BLOCK_BYTES
         return self._read_exactly(BLOCK_BYTES)
 
@@ -188,5 +197,5 @@ class TarReader:
     def _read_exactly(self, size_bytes: int) -> bytes:
         content = self._source.read(size_bytes)
         if len(content) < size_bytes:
-            raise ArchiveError("the tar ends in the middle of an entry: it is truncated")
+            raise ArchiveError("The tar archive is truncated: it ends in the middle of an entry.")
         return content

@@ -69,16 +69,35 @@ class Registry(msgspec.Struct, frozen=True, array_like=True):
 
 def check(registry: Registry) -> None:
     """Raise InvalidValue for the first thing that can't be meant."""
-    _require(HOST.fullmatch(registry.host), "host", registry.host, "HOST or HOST:PORT, as images' names begin")
+    _require(
+        HOST.fullmatch(registry.host), "host", registry.host, "Use HOST or HOST:PORT, as at the start of an image name."
+    )
     for field, values, pattern in (("beside", registry.beside, PATTERN), ("mirrors", registry.mirrors, MIRROR)):
         wrong = next((each for each in values if not pattern.fullmatch(each)), None)
-        _require(wrong is None, field, wrong, "hosts, without https://")
-        _require(len(values) <= HOSTS_MAX, field, len(values), f"at most {HOSTS_MAX}")
+        _require(wrong is None, field, wrong, "Use host names without https://.")
+        _require(len(values) <= HOSTS_MAX, field, len(values), f"Specify at most {HOSTS_MAX} hosts.")
     pem = registry.authorities
-    _require(len(pem) <= TEXT_BYTES_MAX, "authorities", f"{len(pem)} characters", f"at most {TEXT_BYTES_MAX}")
-    _require(not pem or _are_certificates(registry.certificates), "authorities", pem[:40], "certificates in PEM")
-    _require(len(registry.user) <= 512 and len(registry.sealed) <= TEXT_BYTES_MAX, "user", registry.user, "less text")
-    _require(0 <= registry.version <= VERSION_MAX, "version", registry.version, f"0 to {VERSION_MAX}")
+    _require(
+        len(pem) <= TEXT_BYTES_MAX,
+        "authorities",
+        f"{len(pem)} characters",
+        f"The limit is {TEXT_BYTES_MAX} characters.",
+    )
+    _require(
+        not pem or _are_certificates(registry.certificates), "authorities", pem[:40], "Use certificates in PEM format."
+    )
+    _require(
+        len(registry.user) <= 512 and len(registry.sealed) <= TEXT_BYTES_MAX,
+        "user",
+        registry.user,
+        "The user name or password is too long.",
+    )
+    _require(
+        0 <= registry.version <= VERSION_MAX,
+        "version",
+        registry.version,
+        f"The value must be between 0 and {VERSION_MAX}.",
+    )
 
 
 def _are_certificates(pem: str) -> bool:
@@ -91,7 +110,7 @@ def _are_certificates(pem: str) -> bool:
 
 def _require(holds: object, field: str, value: object, expected: str) -> None:
     if not holds:
-        raise InvalidValue(field, value, f"expected {expected}")
+        raise InvalidValue(field, value, f"{expected}")
 
 
 _decode = msgspec.msgpack.Decoder(list[Registry]).decode
@@ -129,19 +148,25 @@ class AllowedRegistries(SharedMap[Registry]):
         registry = msgspec.structs.replace(registry, authorities=registry.certificates or registry.authorities)
         check(registry)
         if len(self._entries) >= REGISTRIES_MAX and registry.host not in self._entries:
-            raise InvalidValue("host", registry.host, f"expected one of at most {REGISTRIES_MAX}")
+            raise InvalidValue(
+                "host", registry.host, f"The cluster has reached its limit of {REGISTRIES_MAX} registries."
+            )
         known = self._entries.get(registry.host)
         sealed = known.sealed if known is not None and known.user == registry.user else b""
         if password is not None:
             if not self._box.usable:
-                raise InvalidValue("password", "not sealable", "expected a cluster with a key (cluster.key_file)")
+                raise InvalidValue(
+                    "password",
+                    "(hidden)",
+                    "Passwords can only be stored in a cluster that has a key (cluster.key_file).",
+                )
             sealed = self._box.seal(password.encode(), _whose(registry))
         return msgspec.structs.replace(registry, allowed=True, sealed=sealed)
 
     async def forbid(self, host: str) -> Registry:
         """Have a registry never be called again; NotFound. OSError with nothing changed."""
         if self.find(host) is None:
-            raise NotFound(f"registry {host}: it is not allowed anyway")
+            raise NotFound(f"Registry {host} is not in the list of allowed registries.")
         return await self.give(Registry(host, allowed=False))
 
     def seal_anew(self) -> bool:

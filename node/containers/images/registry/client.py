@@ -60,7 +60,7 @@ class RegistryClient:
     def __init__(self, allowed: AllowedRegistries, node: str = "") -> None:
         """`node`: this node's name, for errors about registries that other nodes may still reach."""
         self._allowed = allowed
-        self.asker = f" (asked by {node})" if node else ""
+        self.asker = f" (from node {node})" if node else ""
         self._clients: dict[str, tuple[Registry, httpx.AsyncClient]] = {}
         self._tokens: dict[tuple[str, str], tuple[str, float]] = {}
 
@@ -101,7 +101,7 @@ class RegistryClient:
                         yield chunk[skipped:]
                     skipped = max(0, skipped - len(chunk))
             except httpx.HTTPError as error:
-                raise RegistryUnavailable(f"registry {origin.host}: {_why(error)}") from error
+                raise RegistryUnavailable(f"The download from registry {origin.host} failed: {_why(error)}.") from error
 
     # --- one question
 
@@ -117,7 +117,7 @@ class RegistryClient:
                 response = await self._ask(place, method, path, headers, patience_s=PAUSE_S)
                 break
             except (RegistryRefused, RegistryUnavailable) as error:
-                log.info("a mirror does not have it", mirror=place.address, what=path, why=str(error))
+                log.info("request to a mirror failed", mirror=place.address, what=path, why=str(error))
         response = response or await self._ask(last, method, path, headers, patience_s)
         try:
             yield response
@@ -128,7 +128,9 @@ class RegistryClient:
     def _places(self, origin: Origin) -> Iterator[_Place]:
         registry = self._allowed.find(origin.host)
         if registry is None:
-            raise RegistryRefused(f"registry {origin.host}: not allowed (`fofoca registry allow {origin.host}`)")
+            raise RegistryRefused(
+                f"Registry {origin.host} is not allowed. An operator can run `fofoca registry allow {origin.host}`."
+            )
         for mirror in registry.mirrors:
             host, slash, path = mirror.partition("/")
             yield _Place(self._allowed.find(host) or Registry(host), host, path + slash + origin.repository)
@@ -158,7 +160,7 @@ class RegistryClient:
                     raise await _refusal(place, path, response)
             finally:
                 await response.aclose()
-        raise RegistryUnavailable(f"registry {place.address}: {STEPS_MAX} answers, and none the last")
+        raise RegistryUnavailable(f"Registry {place.address} sent no final response after {STEPS_MAX} requests.")
 
     async def _send(self, registry: Registry, method: str, url: httpx.URL, headers: dict[str, str]) -> httpx.Response:
         client = await self._client(registry)
@@ -167,11 +169,11 @@ class RegistryClient:
         except httpx.HTTPError as error:
             why, host = _why(error), registry.host
             if "CERTIFICATE_VERIFY_FAILED" in why:
-                hint = f"`fofoca registry allow {host} --registry-ca FILE` trusts an authority of your own"
-                raise RegistryRefused(f"registry {host}: {why}; {hint}") from error
+                hint = f"To trust a private CA, run `fofoca registry allow {host} --registry-ca FILE`."
+                raise RegistryRefused(f"Cannot verify the certificate of registry {host}: {why}. {hint}") from error
             if "SSL" in why:
-                why += f"; does it speak plain HTTP? (`fofoca registry allow {host} --plain-http`)"
-            raise RegistryUnavailable(f"registry {host}: {why}{self.asker}") from error
+                why += f". If the registry uses plain HTTP, run `fofoca registry allow {host} --plain-http`"
+            raise RegistryUnavailable(f"Cannot reach registry {host}{self.asker}: {why}.") from error
 
     async def _client(self, registry: Registry) -> httpx.AsyncClient:
         known = self._clients.get(registry.host)
@@ -203,8 +205,8 @@ class RegistryClient:
             password = self._allowed.password(registry)
             if password is None:
                 raise RegistryRefused(
-                    f"registry {registry.host}: the password of {registry.user} was sealed under a key that is gone;"
-                    f" `fofoca registry login {registry.host}` once more"
+                    f"Cannot decrypt the password of {registry.user} for registry {registry.host}: its key is no "
+                    f"longer available. Run `fofoca registry login {registry.host}` again."
                 )
             login = basic(registry.user, password)
         if challenge.scheme == "bearer":
@@ -225,12 +227,16 @@ class RegistryClient:
         response = await self._send(place.registry, "GET", url, {"authorization": login} if login else {})
         try:
             if response.status_code in LATER:
-                raise RegistryUnavailable(f"registry {place.address}: no token now (status {response.status_code})")
+                raise RegistryUnavailable(
+                    f"Registry {place.address} is temporarily unable to issue a token (status {response.status_code})."
+                )
             if not response.is_success:
                 raise await _refusal(place, place.repository, response)
             token = msgspec.json.decode(await _read(response, ERROR_BYTES_MAX), type=_Token)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise RegistryRefused(f"registry {place.address}: {realm.host} gives no token: {error}") from None
+            raise RegistryRefused(
+                f"Registry {place.address}: {realm.host} did not return a valid token: {error}."
+            ) from None
         finally:
             await response.aclose()
         return f"Bearer {token.token or token.access_token}", max(0.0, min(token.expires_in, 3600.0) - 5.0)
@@ -270,8 +276,8 @@ def _require_allowed(place: _Place, target: httpx.URL) -> None:
         return
     where = f"{target.scheme}://{address}"[:200]
     raise RegistryRefused(
-        f"registry {place.registry.host}: it sends us to {where}, which is not allowed"
-        f" (`fofoca registry allow {place.registry.host} --beside {address[:200]}`)"
+        f"Registry {place.registry.host} redirects to {where}, which is not allowed. "
+        f"An operator can run `fofoca registry allow {place.registry.host} --beside {address[:200]}`."
     )
 
 
@@ -281,8 +287,8 @@ async def _pause(place: _Place, response: httpx.Response, step: int, until_s: fl
     pause_s = PAUSE_S * 2**step if told_s is None else told_s
     why = "too many requests" if response.status_code == TOO_MANY else f"status {response.status_code}"
     if trio.current_time() + pause_s > until_s:
-        raise RegistryUnavailable(f"registry {place.address}: {why}; it can be asked again in {pause_s:.0f} s")
-    log.info("a registry wants a pause", registry=place.address, why=why, pause_s=pause_s)
+        raise RegistryUnavailable(f"Registry {place.address} is unavailable: {why}. Try again in {pause_s:.0f} s.")
+    log.info("waiting before retrying a registry request", registry=place.address, why=why, pause_s=pause_s)
     await trio.sleep(pause_s)
 
 
@@ -296,12 +302,14 @@ async def _refusal(place: _Place, path: str, response: httpx.Response) -> Regist
         told = ""
     told = printable(told) or f"status {status}"
     if status in (httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN):
-        login = f"as {place.registry.user}" if place.registry.user else "without a login"
-        return RegistryRefused(f"registry {host}: no access {login} ({told}); `fofoca registry login {host}`")
+        login = f"as {place.registry.user}" if place.registry.user else "without credentials"
+        return RegistryRefused(f"Registry {host} denied access {login} ({told}). Run `fofoca registry login {host}`.")
     if status == httpx.codes.NOT_FOUND:
         _, _, wanted = path.rpartition("/")
-        return RegistryRefused(f"registry {host}: it has no {place.repository}{'@' if ':' in wanted else ':'}{wanted}")
-    return RegistryRefused(f"registry {host}: {place.repository}/{path}: {told}")
+        return RegistryRefused(
+            f"Image {place.repository}{'@' if ':' in wanted else ':'}{wanted} not found in registry {host}."
+        )
+    return RegistryRefused(f"Registry {host} rejected the request for {place.repository}/{path}: {told}.")
 
 
 async def _read(response: httpx.Response, bytes_max: int) -> bytes:
@@ -310,9 +318,11 @@ async def _read(response: httpx.Response, bytes_max: int) -> bytes:
         async for chunk in response.aiter_bytes():
             content += chunk
             if len(content) > bytes_max:
-                raise RegistryRefused(f"registry {response.url.host}: an answer of more than {bytes_max} bytes")
+                raise RegistryRefused(f"The response from registry {response.url.host} exceeds {bytes_max} bytes.")
     except httpx.HTTPError as error:
-        raise RegistryUnavailable(f"registry {response.url.host}: {_why(error)}") from error
+        raise RegistryUnavailable(
+            f"Cannot read the response from registry {response.url.host}: {_why(error)}."
+        ) from error
     return bytes(content)
 
 

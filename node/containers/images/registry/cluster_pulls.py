@@ -119,7 +119,7 @@ class ClusterPulls:
         trouble, until_s = self._away.get(origin.host, ("", 0.0))
         if until_s > trio.current_time():
             raise RegistryUnavailable(trouble)
-        trouble = f"registry {origin.host}: no answer within {RESOLVE_PATIENCE_S:g} s{self._client.asker}"
+        trouble = f"Registry {origin.host} did not respond within {RESOLVE_PATIENCE_S:g} s{self._client.asker}."
         try:
             with trio.move_on_after(RESOLVE_PATIENCE_S):
                 return await self._client.digest(origin, tag, RESOLVE_PATIENCE_S)
@@ -133,7 +133,7 @@ class ClusterPulls:
 
     async def wait_for(self, reference: str) -> PullState:
         """Have an image pulled, unless it was; return what it is. Raises ImageError."""
-        trouble: Exception = ImageError(f"image {reference}: no node can pull it")
+        trouble: Exception = ImageError(f"No node can pull image {reference}.")
         left = [self._peers.name, *self._alive()]
         try:
             for _ in range(min(PULLERS_MAX, len(left))):
@@ -143,7 +143,7 @@ class ClusterPulls:
                     return await self._pulled_at(node, reference)
                 except (PeerError, Busy, FetchInterrupted) as error:
                     trouble = error
-                    log.info("an image is not pulled there", image=reference, node=node, why=str(error))
+                    log.info("node failed to pull an image", image=reference, node=node, why=str(error))
         finally:
             self._doing.pop(reference, None)
         raise trouble if isinstance(trouble, ImageError) else FetchInterrupted(str(trouble))
@@ -165,7 +165,7 @@ class ClusterPulls:
     async def _on_pull(self, sender: str, payload: bytes) -> bytes:
         asked = _decode_asked(payload)
         if asked.platform != str(platforms.here()):
-            return msgspec.msgpack.encode(PullState(trouble=f"{self._peers.name} is of another platform"))
+            return msgspec.msgpack.encode(PullState(trouble=f"Node {self._peers.name} runs a different platform."))
         return msgspec.msgpack.encode(await self._poll(asked.reference))
 
     async def _poll(self, reference: str) -> PullState:
@@ -198,16 +198,16 @@ class ClusterPulls:
         except ImageError as error:
             refused = isinstance(error, RegistryRefused) or not isinstance(error, FetchInterrupted)
             pull.state = PullState(trouble=str(error), refused=refused)
-            log.warning("an image can't be pulled", image=reference, why=str(error))
+            log.warning("cannot pull an image", image=reference, why=str(error))
         except OSError as error:
-            pull.state = PullState(trouble=f"image {reference}: {error.strerror}")
-            log.warning("an image can't be pulled", image=reference, why=str(error))
+            pull.state = PullState(trouble=f"Cannot pull image {reference}: {error.strerror}.")
+            log.warning("cannot pull an image", image=reference, why=str(error))
         finally:
             del self._pulls[key]
             pull.ended.set()
 
     async def _pull(self, reference: str, key: str, pull: _Pull) -> PullState:
-        log.info("pulling an image", image=reference)
+        log.info("pulling image", image=reference)
         config, layers = await pull.download.run(self._store.make_room)
         image = await self._store.import_pulled(key, config, layers)
         name = split_pin(reference)[0]

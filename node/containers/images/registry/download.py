@@ -55,12 +55,14 @@ class ImageDownload:
         await trio.to_thread.run_sync(partial(self._folder.mkdir, mode=0o700, parents=True, exist_ok=True))
         manifest = await self._manifest()
         if manifest.config is None:
-            raise ArchiveError(f"{self._digest} is no image that can be run, but something else of the registry's")
+            raise ArchiveError(f"{self._digest} is a registry artifact, not a runnable image.")
         layers = manifest.layers or []
         self._parts = {part.digest: part for part in (manifest.config, *layers)}
         total_bytes = sum(part.size for part in self._parts.values())
         if not 0 <= total_bytes <= self._bytes_max or len(self._parts) > oci.LAYERS_MAX + 1:
-            raise ArchiveError(f"the image has {total_bytes} bytes in {len(layers)} layers; that is not taken")
+            raise ArchiveError(
+                f"The image exceeds the limit on size or layers: it has {total_bytes} bytes in {len(layers)} layers."
+            )
         await reserve(total_bytes)
         files = await self._all()
         return files[manifest.config.digest], [files[layer.digest] for layer in layers]
@@ -78,7 +80,10 @@ class ImageDownload:
         if not path.exists():
             content = await self._client.manifest(self._origin, digest, PATIENCE_S)
             if (is_ := "sha256:" + hashlib.sha256(content).hexdigest()) != digest:
-                raise ArchiveError(f"registry {self._origin.host}: its manifest is {is_}, wanted was {digest}")
+                raise ArchiveError(
+                    f"Registry {self._origin.host} returned a manifest with the digest {is_}, but {digest} was "
+                    "expected."
+                )
             part = path.with_suffix(".part")
             await trio.to_thread.run_sync(part.write_bytes, content)
             part.rename(path)
@@ -115,7 +120,10 @@ class ImageDownload:
             is_ = await trio.to_thread.run_sync(_digest_of, coming)
             if is_ != part.digest:
                 await trio.to_thread.run_sync(partial(coming.unlink, missing_ok=True))
-                raise ArchiveError(f"registry {self._origin.host}: a layer is {is_}, wanted was {part.digest}")
+                raise ArchiveError(
+                    f"Registry {self._origin.host} returned a layer with the digest {is_}, but {part.digest} was "
+                    "expected."
+                )
             coming.rename(path)
         return _packed(path, part.digest)
 

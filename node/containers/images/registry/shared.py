@@ -52,4 +52,4 @@ class SharedRegistries:
             try:
                 await self._allowed.keep()
             except OSError as error:
-                log.error("registries' passwords can't be written under the new key", why=str(error))
+                log.error("cannot store registry passwords under the new key", why=str(error))

@@ -203,7 +203,7 @@ async def _open_free(addresses: Sequence[str]) -> tuple[int, _Opened]:
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-    raise OSError(errno.EADDRINUSE, f"ports {PORT} and {OTHER_PORTS[0]} to {OTHER_PORTS[-1]} are taken")
+    raise OSError(errno.EADDRINUSE, f"Ports {PORT} and {OTHER_PORTS[0]} to {OTHER_PORTS[-1]} are all in use.")
 
 
 async def _open(addresses: Iterable[str], port: int) -> _Opened:

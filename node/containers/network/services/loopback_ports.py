@@ -57,7 +57,7 @@ class LoopbackPorts:
         try:
             await trio.serve_tcp(take, port, host=address)
         except OSError as error:  # a program of the host has it, or there is no IPv6
-            log.info("a service's port is not served on loopback", address=address, port=port, why=str(error))
+            log.info("cannot serve a service's port on loopback", address=address, port=port, why=str(error))
 
     async def _pass_on(self, client: trio.SocketStream, port: int) -> None:
         backends, turn = self._backends.get(port, ()), next(self._turn)

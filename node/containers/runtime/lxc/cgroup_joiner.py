@@ -119,7 +119,7 @@ class Joining:
         return f"LD_PRELOAD={self._built}", *(f"FOFOCA_{key}={value}" for key, value in variables.items())
 
     def _made(self, hierarchy: Hierarchy | None) -> str:
-        assert hierarchy is not None, "LXC does not run without (factory.py)"
+        assert hierarchy is not None, "factory.py has verified that the controller exists"
         group = f"{hierarchy.mount}/{self._cgroups.root}/{PIVOT}"
         os.makedirs(group, exist_ok=True)
         return f"{group}/{_file(hierarchy)}"

@@ -50,7 +50,7 @@ def oom_score_line(spec: ContainerSpec) -> str:
 def _text(line: Line) -> str:
     text = "{} = {}".format(*line)
     if "\n" in text:
-        raise SpecError(f"{text!r} would be several lines of LXC's configuration")
+        raise SpecError(f"An LXC configuration line cannot contain a line break: {text!r}.")
     return f"{text}\n"
 
 

@@ -52,7 +52,10 @@ def start_error(log: Path, sysctls: tuple[str, ...] = ()) -> str:
     errors = [match.group(1) for line in lines if (match := ERROR_LINE.match(line))]
     for code, setting in enumerate(sysctls, FIRST_SYSCTL):
         if f"Script exited with status {code}" in errors:
-            return f"sysctl {setting}: this kernel has no such setting for a container's network, or not that value"
+            return (
+                f"cannot set sysctl {setting}: this kernel has no such setting for a container's network, or rejects "
+                "the value"
+            )
     told = [error for error in errors if not error.startswith(NOISE)] or errors
     return "; ".join(told[:REASON_LINES])
 
@@ -67,10 +70,10 @@ def explain_exec_failure(spec: ContainerSpec | None, ending: Exit) -> Exit:
     roots = (spec.rootfs, *spec.bases)
     files = [file for place in places if (file := locate(roots, os.path.join(spec.workdir, place))) is not None]
     if not files:
-        return replace(ending, exit_code=NOT_FOUND, error=f"the image has no command {command}")
+        return replace(ending, exit_code=NOT_FOUND, error=f"command {command} was not found in the image")
     why = [_obstacle(roots, file) for file in files]
     if all(why):
-        return replace(ending, exit_code=NOT_EXECUTABLE, error=f"{command} can't be executed: {why[0]}")
+        return replace(ending, exit_code=NOT_EXECUTABLE, error=f"cannot execute {command}: {why[0]}")
     return ending
 
 
@@ -78,18 +81,18 @@ def _obstacle(roots: tuple[Path, ...], file: Path) -> str:
     """Return why the kernel would not execute a file of the image; "" if it would try."""
     status = file.lstat()
     if not stat.S_ISREG(status.st_mode):
-        return "it is a directory" if stat.S_ISDIR(status.st_mode) else "it is no regular file"
+        return "it is a directory" if stat.S_ISDIR(status.st_mode) else "it is not a regular file"
     if not status.st_mode & 0o111:
-        return "it has no permission to be executed"
+        return "it has no execute permission"
     with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW), "rb") as opened:
         head = opened.read(HEAD_BYTES)
     if head.startswith(b"#!") and head.partition(b"\n")[0].endswith(b"\r"):
-        return "its first line ends as Windows ends lines (\\r\\n), so its interpreter is not found"
+        return "its first line has a Windows line ending (\\r\\n), so its interpreter is not found"
     if machine := _foreign_machine(head):
-        return f"it is a program for {machine}, not for this node's {platforms.here().architecture}"
+        return f"it was built for {machine}, but this node is {platforms.here().architecture}"
     interpreter = _script_interpreter(head) if head.startswith(b"#!") else loader(head)
     if interpreter and locate(roots, interpreter) is None:
-        return f"it needs {interpreter}, which the image does not have"
+        return f"it needs {interpreter}, which is not in the image"
     return ""
 
 
@@ -97,7 +100,7 @@ def _foreign_machine(head: bytes) -> str:
     """Return the kind of machine that a program is for, "" if this host can run it."""
     if not head.startswith(b"\x7fELF") or len(head) < 20:
         return ""
-    name = _MACHINES.get(struct.unpack_from("<H" if head[5] == 1 else ">H", head, 18)[0], "another machine")
+    name = _MACHINES.get(struct.unpack_from("<H" if head[5] == 1 else ">H", head, 18)[0], "another architecture")
     own = platforms.here().architecture
     return "" if name in (own, _ALSO_RUNS.get(own)) else name
 

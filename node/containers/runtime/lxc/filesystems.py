@@ -147,7 +147,7 @@ class Surroundings:
         """Make its layer, and ready what it has of this host's own files."""
         asked = spec.host_folders
         if spec.session is not None and not self._shared.sets_groups and not (asked is not None and asked.system):
-            raise StartError(spec.name, "no user of this host can run in an image here: install gcc or musl-tools")
+            raise StartError(spec.name, "host users cannot run in an image on this node (install gcc or musl-tools)")
         network.write_etc(places.delta, spec, places.lowers)
         if asked is None:
             return places
@@ -226,13 +226,13 @@ class Surroundings:
         if spec.host_folders is not None and spec.host_folders.system:
             return (self._shared.empty,)
         if spec.rootfs is None:
-            raise StartError(spec.name, "no image")
+            raise StartError(spec.name, "no image was specified")
         return tuple(self._lower(spec, root, is_known) for root in (spec.rootfs, *spec.bases))
 
     def _lower(self, spec: ContainerSpec, root: Path, is_known: bool) -> Path:
         """`is_known`: it is there, and need not wait for others that are being made."""
         if not root.is_dir():
-            raise StartError(spec.name, f"no image directory {root}")
+            raise StartError(spec.name, f"image directory {root} does not exist")
         if not spec.user_base:
             return root
         with nullcontext() if is_known else self._mounting:

@@ -65,7 +65,7 @@ def make_nodes(name: str, devices: Sequence[Device], directory: Path, user_base:
         try:
             status = device.path.stat()
         except OSError as error:
-            raise StartError(name, f"device {device.path}: {error.strerror}") from error
+            raise StartError(name, f"cannot access device {device.path}: {error.strerror}") from error
         node = directory / _name(device)
         os.mknod(node, stat.S_IFMT(status.st_mode) | 0o600, status.st_rdev)
         node.chmod(stat.S_IMODE(status.st_mode) | (0o666 if device.open else 0))

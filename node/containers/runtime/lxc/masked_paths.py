@@ -75,7 +75,7 @@ def files_and_folders(more: Iterable[str], root: Path = Path("/")) -> tuple[tupl
         except FileNotFoundError:
             continue
         if stat.S_ISLNK(mode):
-            raise MaskError(f"{path} can't be masked: it is a link; mask what it leads to")
+            raise MaskError(f"cannot mask {path} because it is a symlink (mask its target instead)")
         if not any(path.startswith(f"{folder}/") for folder in folders):
             (folders if stat.S_ISDIR(mode) else files).append(path)
     return tuple(files), tuple(folders)

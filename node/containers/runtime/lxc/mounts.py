@@ -58,7 +58,7 @@ def plan(spec: ContainerSpec) -> MountPlan:
             return path
         resolved = real_path(roots, path)
         if resolved is None:
-            raise StartError(spec.name, f"{path}: the image has links there that lead in a circle")
+            raise StartError(spec.name, f"the image has a symlink loop at {path}")
         return f"/{resolved}"
 
     staged = tuple(map(real, files.staged_targets(spec)))

@@ -71,7 +71,10 @@ class LxcRuntime(Runtime):
         self, root: Path, program: Sequence[str], cgroup_root: str = "fofoca", devices: Sequence[str] = ()
     ) -> None:
         if not config.SAFE_PATH.fullmatch(str(root)):
-            raise SpecError(f"data directory is {str(root)!r}; LXC takes only A-Z a-z 0-9 _ . / + - in it")
+            raise SpecError(
+                f"data directory: {str(root)!r} is not valid. LXC supports only letters, digits and the characters "
+                "_./+- in the path."
+            )
         super().__init__(root, program)
         self._cgroups = Cgroups(cgroup_root, devices=devices)
         self._cgroups.ensure()
@@ -106,8 +109,8 @@ class LxcRuntime(Runtime):
             name, place = lock.name[1:], Path("/", lock.parent.relative_to(LXC_LOCKS))
             if name in unknown and (place / name).exists() and self._cgroups.processes(name):
                 raise CgroupError(
-                    f"the control groups {self._cgroups.root} have containers of another agent, whose files are in "
-                    f"{place}; set runtime.cgroup_root to a name of this one's own"
+                    f"cgroup {self._cgroups.root} contains containers of another agent, whose files are in {place}. "
+                    "Set runtime.cgroup_root to a different name"
                 )
 
     @property
@@ -306,7 +309,7 @@ class LxcRuntime(Runtime):
     def _unlimited(self, spec: ContainerSpec) -> str | None:
         limits = group_limits(spec)
         if controller := self._cgroups.left_out(spec.name, limits, OWN_GROUP):
-            return f"LXC left it out of the {controller} control group, so its limit would not hold"
+            return f"LXC did not place it in the {controller} cgroup, so its limit would not be enforced"
         return self._cgroups.mismatch(spec.name, limits)
 
     def _change(self, old: ContainerSpec, new: ContainerSpec) -> None:
@@ -322,7 +325,7 @@ class LxcRuntime(Runtime):
         except (OSError, ValueError) as error:
             self._change_rlimits(old)
             self._cgroups.update(container, after, before)
-            raise UpdateError(old.name, f"rlimits refused: {error}") from error
+            raise UpdateError(old.name, f"cannot set rlimits: {error}") from error
 
     def _change_rlimits(self, spec: ContainerSpec) -> None:
         """Processes may be born meanwhile, with their parents' former limits: again, until none is found."""
@@ -384,7 +387,7 @@ class LxcRuntime(Runtime):
         """The kernel stops what is in the middle of a system call as soon as that can be interrupted."""
         directory, container = self._known(name), self._kept.container_of(name)
         if not directory.is_locked() or directory.started_unix_s() is None:
-            raise FreezeError(name, "it does not run")
+            raise FreezeError(name, "it is not running")
         try:
             with trio.fail_after(FREEZE_TIMEOUT_S):
                 self._cgroups.freeze(container, frozen)
@@ -392,7 +395,7 @@ class LxcRuntime(Runtime):
                     await trio.sleep(FREEZE_POLL_S)
         except trio.TooSlowError:
             self._cgroups.freeze(container, False)
-            raise FreezeError(name, f"not frozen within {FREEZE_TIMEOUT_S:g} s, so it goes on") from None
+            raise FreezeError(name, f"it did not freeze within {FREEZE_TIMEOUT_S:g} s and continues to run") from None
         except (OSError, CgroupError) as error:
             raise FreezeError(name, str(error)) from error
 
@@ -419,9 +422,9 @@ class LxcRuntime(Runtime):
         directory, spec = self._known(container), self._known(name).spec()
         first = self.first_process(container)
         if spec is None or first is None:
-            raise EnterError(name, "it does not run (any more)")
+            raise EnterError(name, "it is not running")
         if self.is_frozen(name):
-            raise EnterError(name, "it is frozen; `fofoca thaw` lets it go on")
+            raise EnterError(name, "it is frozen. Run `fofoca thaw` to resume it")
         self._kept.changed(name)
         leave_to_nobody(directory.path)  # a copy may go on in there when the container has ended
         variables = self._join.environment(container, spec.workdir, spec.command_host_ids[0])

@@ -94,7 +94,7 @@ def image_layers(root: Path) -> IdmappedMounts | ShiftedCopies:
         # There is no room to try it: it is as it was for the containers that were started here.
         obstacle = str(error) if (root / "copies").exists() else None
     if obstacle is not None:
-        log.warning("each owner's containers get a copy of their images", why=obstacle)
+        log.warning("idmapped layers are unavailable, so images are copied for each owner", why=obstacle)
         return copies
     copies.release_all()  # of an older kernel, and so of containers that ended with it
     return IdmappedMounts(root / "mounts", USER_RANGE)

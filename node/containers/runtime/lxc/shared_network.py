@@ -88,7 +88,7 @@ class SharedNetworks:
             write_maps(maker.pid, spec.ids)
             keeper = _keeper_beside(maker.pid)
         except OSError as error:
-            raise NetworkError(f"no user namespace can be made for a shared network: {error}") from error
+            raise NetworkError(f"cannot create a user namespace for a shared network: {error}") from error
         finally:
             _close(maker)
         try:
@@ -167,7 +167,7 @@ def _inside(*entering: str) -> subprocess.Popen[bytes]:
         said = process.stdout.readline()
     if said != READY:
         _close(process)
-        raise NetworkError(f"{' '.join(entering)}: {said.decode(errors='replace').strip() or 'ended'}")
+        raise NetworkError(f"{' '.join(entering)}: {said.decode(errors='replace').strip() or 'exited'}")
     return process
 
 

@@ -51,6 +51,6 @@ def switched(spec: ContainerSpec) -> ContainerSpec:
         return spec
     kept = set(spec.privileges.capabilities)
     if not spec.user[0] and "setgid" not in kept:
-        raise StartError(spec.name, "root can't be given more groups without the capability setgid; keep that one")
+        raise StartError(spec.name, "adding groups for root requires the setgid capability, so do not drop it")
     privileges = replace(spec.privileges, capabilities=tuple(sorted(kept | NEEDED if spec.user[0] else kept)))
     return replace(spec, argv=words + spec.argv, user=(0, 0), privileges=privileges)

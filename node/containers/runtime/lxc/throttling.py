@@ -63,7 +63,7 @@ class Squeezer:
             try:
                 self.weigh(spec, 1000)
             except (OSError, CgroupError) as error:  # it has probably just ended
-                log.warning("a container may have less CPU than is its own", container=spec.name, why=str(error))
+                log.warning("cannot reset a container's CPU weight", container=spec.name, why=str(error))
 
 
 def _weighing(own: Limits, permille: int) -> Limits:

@@ -209,7 +209,7 @@ class KeptContainers:
                 if keeper is not None:
                     return keeper
                 await trio.sleep(POLL_INTERVAL_S)
-        raise StartError(name, "nothing runs in it")
+        raise StartError(name, "its command runner did not start")
 
     def ran(self, name: str, ran_s: float, next_look_s: float = 0.0) -> None:
         """A task has ended after so long; of a worker's next ones nothing is known before `next_look_s`.
@@ -311,7 +311,7 @@ class KeptContainers:
                 try:
                     await self._maker.remove(name)
                 except Exception as error:  # its directory stays, and the next start of the agent clears it away
-                    log.exception("a kept container can't be removed", container=name, why=str(error))
+                    log.exception("cannot remove a warm container", container=name, why=str(error))
         self._looking = False
 
 
